@@ -22,7 +22,7 @@ from raytx.actors.runtime.store import create_store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.participant import ServiceAudit
-from raytx.orchestrator.storage.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         StepState,
         Watch,
     )
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 __all__ = ["Call", "NotYet", "Operation", "Refused", "Service", "State"]
 

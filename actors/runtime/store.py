@@ -15,22 +15,22 @@ from raytx.actors.runtime.cache import LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import (
+from raytx.orchestrator.storage.sqlite.database import (
     OwnedDatabase,
     create_database,
     refuse_damaged,
     refused,
 )
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.disk_full import RESERVED_BYTES
-from raytx.orchestrator.storage.migrations import statements
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_full import RESERVED_BYTES
+from raytx.orchestrator.storage.sqlite.migrations import statements
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files
-    from raytx.orchestrator.storage.migrations import Migration
+    from raytx.orchestrator.storage.sqlite.disk import Files
+    from raytx.orchestrator.storage.sqlite.migrations import Migration
 
 # The tables of the first release. Never edit this: append changes to STORE_MIGRATIONS
 SCHEMA_SQL: Final = (

@@ -19,16 +19,16 @@ from raytx.actors.runtime.store import (
 )
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, StepState
-from raytx.orchestrator.storage.database import open_reader, refused
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.migrations import check_readable
+from raytx.orchestrator.storage.sqlite.database import open_reader, refused
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.migrations import check_readable
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 _STATES = "SELECT txn, step, operation, state FROM ledger ORDER BY txn, step"
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}

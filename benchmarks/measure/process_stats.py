@@ -16,7 +16,7 @@ from raytx.orchestrator.core.ids import began_ms_of, oldest_id
 from raytx.orchestrator.core.records import State
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.database import open_reader
+from raytx.orchestrator.storage.sqlite.database import open_reader
 
 MB = 1 << 20
 LOG_ROLE = "log"

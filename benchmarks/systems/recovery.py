@@ -28,7 +28,7 @@ from raytx.loadgen.workloads.workload import Workload
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.database import open_reader
+from raytx.orchestrator.storage.sqlite.database import open_reader
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"

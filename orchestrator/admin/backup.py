@@ -22,10 +22,10 @@ import msgspec
 from raytx.orchestrator.deploy.code_copy import FOLDER
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory, stopped
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.disk_full import name_cause
-from raytx.orchestrator.storage.file_system import danger_of, unsafe_file_system
-from raytx.orchestrator.storage.snapshots import Snapshot, take_snapshots
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_full import name_cause
+from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
+from raytx.orchestrator.storage.sqlite.snapshots import Snapshot, take_snapshots
 from raytx.orchestrator.transaction_log.queries import counts_of
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from starlette.responses import HTMLResponse
 
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 
 if TYPE_CHECKING:
     from collections.abc import Callable

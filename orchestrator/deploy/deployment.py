@@ -60,8 +60,8 @@ from raytx.orchestrator.storage.data_directory import (
     starting_again,
     stopped,
 )
-from raytx.orchestrator.storage.file_system import check_directory, check_nodes
 from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.storage.sqlite.file_system import check_directory, check_nodes
 from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults

@@ -26,7 +26,12 @@ from typing import NamedTuple
 import psutil
 
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.file_system import REMEDY, danger_of, file_system_of, is_unsafe
+from raytx.orchestrator.storage.sqlite.file_system import (
+    REMEDY,
+    danger_of,
+    file_system_of,
+    is_unsafe,
+)
 
 PYTHON_MIN = (3, 11)
 # The versions that pyproject.toml allows

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import msgspec
 from pydantic import BaseModel
 
-from raytx.orchestrator.storage.disk import REAL_FILES, Files
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
 
 
 class LedgerRow(msgspec.Struct, frozen=True):

@@ -14,10 +14,10 @@ import msgspec
 
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.database import refused
-from raytx.orchestrator.storage.file_system import check_directory
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
+from raytx.orchestrator.storage.sqlite.database import refused
+from raytx.orchestrator.storage.sqlite.file_system import check_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

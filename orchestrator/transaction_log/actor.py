@@ -23,8 +23,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.disk_failure import lacks_index
-from raytx.orchestrator.storage.disk_full import is_full
+from raytx.orchestrator.storage.sqlite.disk_failure import lacks_index
+from raytx.orchestrator.storage.sqlite.disk_full import is_full
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.metrics import log_metrics

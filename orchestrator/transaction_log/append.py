@@ -31,13 +31,13 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.transaction_log.operator_acts import INSERT_ACT, act_row, is_stored
-from raytx.orchestrator.transaction_log.schema import (
+from raytx.orchestrator.storage.log_rows import (
     as_decided,
     digest_of_key,
     encode_record,
     load_stored,
 )
+from raytx.orchestrator.transaction_log.operator_acts import INSERT_ACT, act_row, is_stored
 from raytx.orchestrator.transaction_log.time_index import (
     ABORTED,
     COMMITTED,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from raytx.orchestrator.core.records import Act, Pause, Pauses
-from raytx.orchestrator.transaction_log.schema import decode_record, encode_record, is_whole
+from raytx.orchestrator.storage.log_rows import decode_record, encode_record, is_whole
 
 if TYPE_CHECKING:
     import sqlite3

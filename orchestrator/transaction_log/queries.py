@@ -18,7 +18,7 @@ from raytx.orchestrator.core.ids import is_id, oldest_id
 from raytx.orchestrator.core.records import Parked, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import is_encodable
-from raytx.orchestrator.transaction_log.schema import bound_to, load_parked
+from raytx.orchestrator.storage.log_rows import bound_to, load_parked
 from raytx.orchestrator.transaction_log.time_index import (
     ABORTED,
     AFTER_HEX,

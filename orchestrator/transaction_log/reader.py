@@ -17,9 +17,17 @@ import msgspec
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.records import Pauses, Record, Resolved, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.database import open_reader, refused
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.migrations import check_readable
+from raytx.orchestrator.storage.log_rows import (
+    LOG_KIND,
+    LOG_MIGRATIONS,
+    bound_to,
+    decode_record,
+    load_stored,
+    parking_rows,
+)
+from raytx.orchestrator.storage.sqlite.database import open_reader, refused
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.migrations import check_readable
 from raytx.orchestrator.transaction_log.operator_acts import StoredAct, load_acts, load_pauses
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
@@ -33,14 +41,6 @@ from raytx.orchestrator.transaction_log.queries import (
     named,
     summary_of,
 )
-from raytx.orchestrator.transaction_log.schema import (
-    LOG_KIND,
-    LOG_MIGRATIONS,
-    bound_to,
-    decode_record,
-    load_stored,
-    parking_rows,
-)
 from raytx.orchestrator.transaction_log.time_index import names_seen
 from raytx.orchestrator.transaction_log.verify import problems
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import Self
 
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
 # Another process writes the file, so there is no event to wait for; a look takes some 50

@@ -25,23 +25,7 @@ from raytx.orchestrator.core.records import (
     TakeReply,
     TakeRequest,
 )
-from raytx.orchestrator.storage.database import (
-    OwnedDatabase,
-    create_database,
-    refuse_damaged,
-    refused,
-)
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.disk_full import RESERVED_BYTES
-from raytx.orchestrator.storage.processes import boot_ms
-from raytx.orchestrator.transaction_log.append import Batch, OpenTransaction, Owner
-from raytx.orchestrator.transaction_log.operator_acts import (
-    KEPT_MS,
-    change_pause,
-    forget_acts,
-    load_pauses,
-)
-from raytx.orchestrator.transaction_log.schema import (
+from raytx.orchestrator.storage.log_rows import (
     LOG_KIND,
     LOG_MIGRATIONS,
     LOG_SCHEMA,
@@ -54,13 +38,29 @@ from raytx.orchestrator.transaction_log.schema import (
     load_stored,
     select_in,
 )
+from raytx.orchestrator.storage.processes import boot_ms
+from raytx.orchestrator.storage.sqlite.database import (
+    OwnedDatabase,
+    create_database,
+    refuse_damaged,
+    refused,
+)
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_full import RESERVED_BYTES
+from raytx.orchestrator.transaction_log.append import Batch, OpenTransaction, Owner
+from raytx.orchestrator.transaction_log.operator_acts import (
+    KEPT_MS,
+    change_pause,
+    forget_acts,
+    load_pauses,
+)
 from raytx.orchestrator.transaction_log.time_index import TimeIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.storage.migrations import statements
+from raytx.orchestrator.storage.sqlite.migrations import statements
 
 if TYPE_CHECKING:
     import sqlite3

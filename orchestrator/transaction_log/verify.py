@@ -24,13 +24,8 @@ from raytx.orchestrator.core.records import (
     Resolved,
     State,
 )
+from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key, is_whole, select_in
 from raytx.orchestrator.transaction_log.operator_acts import act_problems
-from raytx.orchestrator.transaction_log.schema import (
-    decode_record,
-    digest_of_key,
-    is_whole,
-    select_in,
-)
 
 if TYPE_CHECKING:
     import sqlite3

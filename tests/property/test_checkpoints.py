@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from chaos.disk_story import Lives, LostError, log_story, states_of, store_story
-from raytx.orchestrator.storage.checkpoint import WriteAheadLog
+from raytx.orchestrator.storage.sqlite.checkpoint import WriteAheadLog
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed
 from unit.storage.disk_bench import TEMPLATE
 

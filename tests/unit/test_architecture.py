@@ -314,7 +314,7 @@ def test_a_right_import_is_not(text: str) -> None:
         "def f():\n    import asyncio",
         "import ray",
         "from loguru import logger",
-        "from raytx.orchestrator.storage.database import open_reader",
+        "from raytx.orchestrator.storage.sqlite.database import open_reader",
         "from datetime import datetime",
         "def f(): return open('x')",
         "x = datetime.now()",

@@ -26,7 +26,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast
 
-from raytx.orchestrator.storage.disk import WAL_PAGES
+from raytx.orchestrator.storage.sqlite.disk import WAL_PAGES
 from raytx.orchestrator.testing.disk.inode import Change, Handle, Inode
 from raytx.orchestrator.testing.disk.sqlite_vfs import open_connection
 from raytx.orchestrator.testing.simulation.process import Crashed
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Iterable
 
-    from raytx.orchestrator.storage.disk import DataFile, Files, Lock
+    from raytx.orchestrator.storage.sqlite.disk import DataFile, Files, Lock
     from raytx.orchestrator.testing.disk.sqlite_vfs import SimulatedConnection
 
 Operation = Literal["write", "sync", "truncate", "create", "rename", "remove", "sync_directory"]
@@ -362,7 +362,7 @@ class SimulatedDisk:
 
 
 class SimulatedFiles:
-    """The files port over a simulated disk; see `raytx.orchestrator.storage.disk.Files`."""
+    """The files port over a simulated disk; see `raytx.orchestrator.storage.sqlite.disk.Files`."""
 
     def __init__(self, disk: SimulatedDisk) -> None:
         self._disk = disk

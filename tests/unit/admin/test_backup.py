@@ -19,9 +19,9 @@ from raytx.orchestrator.admin import backup
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.backup import MARKER, back_up, unfinished_backups
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage import snapshots
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.database import open_reader
+from raytx.orchestrator.storage.sqlite import snapshots
+from raytx.orchestrator.storage.sqlite.database import open_reader
 from unit.shop.shop_in_process import Shop, order
 
 BOOKS = {

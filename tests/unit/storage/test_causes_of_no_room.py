@@ -13,10 +13,10 @@ import pytest
 
 from raytx.orchestrator.core.records import Ended
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.disk_failure import has_failed
-from raytx.orchestrator.storage.disk_full import REFILL_EVERY_MS, is_full
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_failure import has_failed
+from raytx.orchestrator.storage.sqlite.disk_full import REFILL_EVERY_MS, is_full
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from unit.storage.disk_bench import LOG, TEMPLATE, Shard, open_log
 from unit.transaction_log.log_bench import COMMIT, NOW, begun, decided, statuses
@@ -189,7 +189,7 @@ def test_a_sync_that_fails_for_want_of_room_is_a_failed_sync(
 LIMITED = """
 import resource, sys
 from pathlib import Path
-from raytx.orchestrator.storage.database import OwnedDatabase
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
 
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[2]), int(sys.argv[2])))
 database = OwnedDatabase(Path(sys.argv[1]), "shop", "run", reserved_bytes=1 << 20)

@@ -12,11 +12,11 @@ import pytest
 
 from raytx.orchestrator.core.settings import LogLevel
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage import checkpoint
-from raytx.orchestrator.storage.checkpoint import readers_of
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.disk_failure import has_failed
+from raytx.orchestrator.storage.sqlite import checkpoint
+from raytx.orchestrator.storage.sqlite.checkpoint import readers_of
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_failure import has_failed
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 
@@ -82,7 +82,7 @@ def test_a_process_that_reads_an_old_state_for_long_is_logged(
     configure_logging("shop", None, LogLevel.INFO)
     program = (
         "import sys; from pathlib import Path;"
-        "from raytx.orchestrator.storage.database import open_reader;"
+        "from raytx.orchestrator.storage.sqlite.database import open_reader;"
         "reader = open_reader(Path(sys.argv[1])); print('reads', flush=True); sys.stdin.read()"
     )
     other = subprocess.Popen(

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import OwnedDatabase, _check, create_database
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, _check, create_database
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.storage.disk_bench import LOG, TEMPLATE
 

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.high_water_mark import (
+from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.high_water_mark import (
     HighWaterMark,
     create_mark,
     mark_path,
     read_mark,
 )
-from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -167,7 +167,7 @@ def test_this_process_does_not_own_a_database_twice(path: Path) -> None:
 
 HOLD = """
 import pathlib, signal, sys
-from raytx.orchestrator.storage.database import OwnedDatabase
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
 database = OwnedDatabase(pathlib.Path(sys.argv[1]), "shop", "run")
 database.begin()
 database.connection.execute("INSERT INTO items VALUES ('pen')")

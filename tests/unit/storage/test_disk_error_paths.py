@@ -23,13 +23,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.disk import DataFile, RealFiles
-from raytx.orchestrator.storage.disk_full import ReservedSpace
-from raytx.orchestrator.storage.high_water_mark import create_mark, mark_path, read_mark
-from raytx.orchestrator.storage.owner_lock import HeldError
-from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.schema import (
+from raytx.orchestrator.storage.log_rows import (
     Envelope,
     crc_of,
     decode_record,
@@ -37,6 +31,12 @@ from raytx.orchestrator.transaction_log.schema import (
     load_parked,
     select_in,
 )
+from raytx.orchestrator.storage.owner_lock import HeldError
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.disk import DataFile, RealFiles
+from raytx.orchestrator.storage.sqlite.disk_full import ReservedSpace
+from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path, read_mark
+from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore, create_log
 
 SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"

@@ -12,21 +12,21 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import (
+from raytx.orchestrator.storage.owner_lock import OwnerLock
+from raytx.orchestrator.storage.sqlite.database import (
     OwnedDatabase,
     create_database,
     open_reader,
     refuse_damaged,
 )
-from raytx.orchestrator.storage.disk import RealFiles
-from raytx.orchestrator.storage.owner_lock import OwnerLock
+from raytx.orchestrator.storage.sqlite.disk import RealFiles
 from unit.storage.small_disk import fill, mount
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Lock
+    from raytx.orchestrator.storage.sqlite.disk import Lock
 
 SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"
 

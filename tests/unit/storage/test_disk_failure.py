@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.disk_failure import (
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.disk_failure import (
     complete_copy_path,
     has_failed,
     is_io_error,
     lacks_index,
     replace_failed,
 )
-from raytx.orchestrator.storage.high_water_mark import mark_path, read_mark
+from raytx.orchestrator.storage.sqlite.high_water_mark import mark_path, read_mark
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedDisk
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 PATH = Path("/data/shop.sqlite")
 NOTE = "/data/shop.sqlite.failed"

@@ -13,11 +13,13 @@ from raytx.orchestrator.deploy.deployment import start_deployment
 from raytx.orchestrator.deploy.preflight import Health
 from raytx.orchestrator.deploy.preflight import file_system as check_of_doctor
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage import disk, file_system
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.disk import RealFiles
-from raytx.orchestrator.storage.file_system import (
+from raytx.orchestrator.storage.owner_lock import held_elsewhere
+from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.storage.sqlite import disk, file_system
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.disk import RealFiles
+from raytx.orchestrator.storage.sqlite.file_system import (
     Mount,
     check_directory,
     check_nodes,
@@ -28,8 +30,6 @@ from raytx.orchestrator.storage.file_system import (
     parse_mounts,
     this_machine,
 )
-from raytx.orchestrator.storage.owner_lock import held_elsewhere
-from raytx.orchestrator.storage.processes import ProcessId
 
 MOUNTS = r"""
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -232,7 +232,8 @@ def test_a_second_machine_does_not_open_a_database_within_a_run(
     database(path, "run 1").close()
     here = this_machine()
     monkeypatch.setattr(
-        "raytx.orchestrator.storage.database.this_machine", lambda: "other-boot other-id/other"
+        "raytx.orchestrator.storage.sqlite.database.this_machine",
+        lambda: "other-boot other-id/other",
     )
     with pytest.raises(
         DefiniteError, match=r"E_STORE_REFUSED.*nfs4.*another machine has opened it"
@@ -240,7 +241,7 @@ def test_a_second_machine_does_not_open_a_database_within_a_run(
         database(path, "run 1")
     # Moved while the deployment was down.
     database(path, "run 2").close()
-    monkeypatch.setattr("raytx.orchestrator.storage.database.this_machine", lambda: here)
+    monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.this_machine", lambda: here)
     with pytest.raises(DefiniteError, match="another machine"):
         database(path, "run 2")
 

@@ -13,8 +13,9 @@ import pytest
 from raytx.actors.runtime.store import SCHEMA_SQL, STORE_MIGRATIONS, Store, create_store, store_kind
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.migrations import (
+from raytx.orchestrator.storage.log_rows import LOG_KIND, LOG_MIGRATIONS, LOG_SCHEMA
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.migrations import (
     Migration,
     check_readable,
     schema_after,
@@ -22,7 +23,6 @@ from raytx.orchestrator.storage.migrations import (
 )
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedDisk
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.transaction_log.schema import LOG_KIND, LOG_MIGRATIONS, LOG_SCHEMA
 from raytx.orchestrator.transaction_log.store import LogStore, create_log
 from unit.storage.disk_bench import ended, put
 from unit.transaction_log.log_bench import Log

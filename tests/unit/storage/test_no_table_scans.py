@@ -14,7 +14,7 @@ from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Ended, Parked, Resolved
-from raytx.orchestrator.storage.disk import RealFiles
+from raytx.orchestrator.storage.sqlite.disk import RealFiles
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore, create_log
 from unit.transaction_log.log_bench import COMMIT, NOW, Log, begun, decided

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 
 SCHEMA = "CREATE TABLE items (number INTEGER PRIMARY KEY, filler BLOB)"
 LIMIT_BYTES = 96 * 2**20
 GROWING = """
 import os, pathlib, sys
 pathlib.Path(sys.argv[2]).write_text(str(os.getpid()))
-from raytx.orchestrator.storage.database import OwnedDatabase
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
 database = OwnedDatabase(pathlib.Path(sys.argv[1]), "shop", "run")
 held = []
 for number in range(1_000):

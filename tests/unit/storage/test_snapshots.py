@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage import snapshots
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.snapshots import Snapshot, take_snapshots
+from raytx.orchestrator.storage.sqlite import snapshots
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.snapshots import Snapshot, take_snapshots
 
 NAMES = ("first", "second", "third")
 

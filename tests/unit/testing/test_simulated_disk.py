@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.orchestrator.storage.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedDisk
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.storage.disk import DataFile
+    from raytx.orchestrator.storage.sqlite.disk import DataFile
 
 DIRECTORY = Path("/data")
 PATH = DIRECTORY / "shop.sqlite"

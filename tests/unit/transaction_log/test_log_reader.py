@@ -22,9 +22,9 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.database import create_database
+from raytx.orchestrator.storage.log_rows import crc_of, encode_record
+from raytx.orchestrator.storage.sqlite.database import create_database
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.transaction_log.schema import crc_of, encode_record
 from raytx.orchestrator.transaction_log.store import LogStore, create_log
 
 if TYPE_CHECKING:

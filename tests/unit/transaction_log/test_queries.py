@@ -22,14 +22,14 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.storage.database import create_database
+from raytx.orchestrator.storage.log_rows import LOG_KIND, LOG_SCHEMA
+from raytx.orchestrator.storage.sqlite.database import create_database
 from raytx.orchestrator.transaction_log.queries import lookup
 from raytx.orchestrator.transaction_log.reader import (
     LogReader,
     TransactionQuery,
     TransactionSummary,
 )
-from raytx.orchestrator.transaction_log.schema import LOG_KIND, LOG_SCHEMA
 from raytx.orchestrator.transaction_log.store import LogStore, create_log
 from raytx.orchestrator.transaction_log.time_index import BUCKET_DIGITS, TimeIndex, buckets_with
 

@@ -23,7 +23,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 # The write-ahead log (16 MiB) copied into a database that grows by all of it, and some reserve.
 RESERVED_BYTES: Final = 24 << 20

@@ -14,8 +14,8 @@ import sqlite3
 import uuid
 from typing import TYPE_CHECKING, Final, Literal, Protocol
 
-from raytx.orchestrator.storage.file_system import unsafe_file_system
 from raytx.orchestrator.storage.owner_lock import OwnerLock, held_elsewhere
+from raytx.orchestrator.storage.sqlite.file_system import unsafe_file_system
 
 if TYPE_CHECKING:
     from pathlib import Path

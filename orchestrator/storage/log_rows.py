@@ -23,7 +23,7 @@ from raytx.orchestrator.core.records import (
     State,
     StoredTransaction,
 )
-from raytx.orchestrator.storage.migrations import Migration, statements
+from raytx.orchestrator.storage.sqlite.migrations import Migration, statements
 from raytx.orchestrator.transaction_log.time_index import TIME_INDEX
 
 if TYPE_CHECKING:

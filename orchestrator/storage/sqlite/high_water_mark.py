@@ -13,12 +13,12 @@ import struct
 import zlib
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.storage.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import DataFile, Files
+    from raytx.orchestrator.storage.sqlite.disk import DataFile, Files
 
 _MAGIC = b"raytx-m1"
 _SLOT = struct.Struct("<8s32sQI")

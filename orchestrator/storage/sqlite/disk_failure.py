@@ -24,12 +24,12 @@ import errno
 import sqlite3
 from typing import TYPE_CHECKING, Final
 
-from raytx.orchestrator.storage.high_water_mark import mark_path, renew_mark
+from raytx.orchestrator.storage.sqlite.high_water_mark import mark_path, renew_mark
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 _CHUNK: Final = 1 << 20
 _SIDES: Final = ("-wal", "-shm", "-journal")

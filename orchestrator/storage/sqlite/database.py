@@ -21,9 +21,10 @@ import msgspec
 
 from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.checkpoint import WAL_PAGES_FULL, WriteAheadLog
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.disk_failure import (
+from raytx.orchestrator.storage.owner_lock import HeldError
+from raytx.orchestrator.storage.sqlite.checkpoint import WAL_PAGES_FULL, WriteAheadLog
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_failure import (
     CopyError,
     complete_copy_path,
     has_failed,
@@ -32,30 +33,34 @@ from raytx.orchestrator.storage.disk_failure import (
     note_failure,
     replace_failed,
 )
-from raytx.orchestrator.storage.disk_full import RESERVED_BYTES, ReservedSpace, is_full, name_cause
-from raytx.orchestrator.storage.file_system import is_same_machine, this_machine
-from raytx.orchestrator.storage.high_water_mark import (
+from raytx.orchestrator.storage.sqlite.disk_full import (
+    RESERVED_BYTES,
+    ReservedSpace,
+    is_full,
+    name_cause,
+)
+from raytx.orchestrator.storage.sqlite.file_system import is_same_machine, this_machine
+from raytx.orchestrator.storage.sqlite.high_water_mark import (
     HighWaterMark,
     create_mark,
     mark_path,
     read_mark,
 )
-from raytx.orchestrator.storage.migrations import (
+from raytx.orchestrator.storage.sqlite.migrations import (
     FIRST_SCHEMA,
     MigrationError,
     incompatible,
     migrate,
     refuse_newer,
 )
-from raytx.orchestrator.storage.owner_lock import HeldError
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files, Lock
-    from raytx.orchestrator.storage.migrations import Migration
+    from raytx.orchestrator.storage.sqlite.disk import Files, Lock
+    from raytx.orchestrator.storage.sqlite.migrations import Migration
 
 # Every database has this table. It stores the names below, and what its kind adds to them.
 _META_TABLE = """

@@ -14,16 +14,16 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.database import open_reader, refuse_damaged, unusable
-from raytx.orchestrator.storage.disk import REAL_FILES
-from raytx.orchestrator.storage.high_water_mark import create_mark, mark_path
+from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, unusable
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from raytx.orchestrator.storage.disk import Files
+    from raytx.orchestrator.storage.sqlite.disk import Files
 
 # A pass takes some microseconds for each database, much less than a commit, so a few are enough.
 ALIGN_S_MAX: Final = 10.0
