@@ -18,15 +18,13 @@ from raytx.actors.runtime.operation import (
     operation_names,
 )
 from raytx.actors.runtime.query import Query, bind_queries
-from raytx.actors.runtime.store import create_store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.participant import ServiceAudit
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.tables import Snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
 
     from pydantic import BaseModel
 
@@ -38,7 +36,6 @@ if TYPE_CHECKING:
         StepState,
         Watch,
     )
-    from raytx.orchestrator.storage.sqlite.disk import Files
 
 __all__ = ["Call", "NotYet", "Operation", "Refused", "Service", "State"]
 
@@ -159,20 +156,9 @@ class Service:
         """The class that runs as the service's Ray actor."""
         return ServiceActor
 
-    def create(self, path: Path, files: Files = REAL_FILES) -> str:
-        """Create the service's database, never over existing data; returns its uuid.
-
-        It is durable when this returns, and may be called again after a crash.
-        """
-        return create_store(path, self.name, files)
-
-    def reader(self, path: Path, files: Files = REAL_FILES) -> LedgerReader:
-        """Open the service's database for reading.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED where there is none.
-        """
-        return StoreReader(path, self.audit, files=files)
+    def reader(self, snapshot: Snapshot) -> LedgerReader:
+        """Read a snapshot of the service's store; the reader closes it."""
+        return StoreReader(snapshot, self.audit)
 
     def local(self, journal: Journal, watch: Watch | None = None) -> LocalParticipant:
         """Run the service on a journal, in this process, without actor, thread or network."""

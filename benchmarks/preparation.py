@@ -17,8 +17,8 @@ from benchmarks.comparisons import OTHERS, Comparison
 from benchmarks.measure import system_calls
 from benchmarks.measure.run_plan import ON_DBOS, ON_POSTGRES, Plan, System
 from benchmarks.paired_runs import Execute, FailedRunError, execute
-from benchmarks.systems import postgres
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.testing.postgres_server import find_programs
 
 Progress = Callable[[str], None]
 _DBOS = "install the extra 'bench'"
@@ -147,7 +147,7 @@ def missing(system: System) -> str:
         return f"{system} is left out: dbos is not installed: {_DBOS}"
     if system in ON_POSTGRES and not found["psycopg"]:
         return f"{system} is left out: psycopg is not installed: {_DBOS}"
-    if system in ON_POSTGRES and postgres.programs() is None:
+    if system in ON_POSTGRES and find_programs() is None:
         return (
             f"{system} is left out: there is no PostgreSQL server: install the package postgresql"
         )

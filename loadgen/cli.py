@@ -13,7 +13,7 @@ from rich.console import Console
 from raytx.loadgen.load_command import load_cli, quiet_stdout
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.cli.options import Json
+from raytx.orchestrator.cli.options import Json, parse_data
 from raytx.orchestrator.cli.output import report_errors
 from raytx.orchestrator.core.settings import Transport
 
@@ -60,7 +60,9 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
     data: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR", help="Data directory, which is kept; default: a temporary one."
+            metavar="DIR",
+            parser=parse_data,
+            help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
         ),
     ] = None,
     faults: Annotated[
@@ -123,7 +125,9 @@ def demo(
     data: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR", help="Data directory, which is kept; default: a temporary one."
+            metavar="DIR",
+            parser=parse_data,
+            help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
         ),
     ] = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,

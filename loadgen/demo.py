@@ -26,7 +26,7 @@ from raytx.loadgen.results.summary import Summary
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 
 ORDERS = 2_000
 CONCURRENCY = 64
@@ -91,7 +91,7 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
         DefiniteError: E_DATA_DIR_IN_USE when a deployment already runs on `data`.
     """
     with _directory(data) as where:
-        if DataDirectory(where).running() is not None:
+        if place_at(where).running() is not None:
             raise DefiniteError(
                 ErrorCode.DATA_DIR_IN_USE,
                 f"a deployment runs on {where}, and the demo needs one of its own: "

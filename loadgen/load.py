@@ -38,7 +38,7 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 STATUS_TIMEOUT_S = 2.0
@@ -195,9 +195,7 @@ def _check_unfinished(
     # An embedded deployment waits for its open transactions when it stops
     if not deployment.owned:
         wait_until_finished(
-            DataDirectory(plan.data).log_path,
-            min(plan.patience_s, EARLY_END_WAIT_S_MAX),
-            since_ms=began_ms,
+            place_at(plan.data), min(plan.patience_s, EARLY_END_WAIT_S_MAX), since_ms=began_ms
         )
     audited = audit(plan.data, deployment.app)
     checked = check(read_history(files.all), plan.data, deployment.app, LIMITS, audited)
@@ -284,7 +282,7 @@ def drive(
     # cost
     meter.end_clients()
     all_ended = wait_until_finished(
-        DataDirectory(plan.data).log_path, min(plan.patience_s, END_WAIT_S_MAX), since_ms=began_ms
+        place_at(plan.data), min(plan.patience_s, END_WAIT_S_MAX), since_ms=began_ms
     )
     usage = meter.stop()
     for _ in range(usage.restarts):

@@ -15,7 +15,7 @@ from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.retail import LineRange, OrderProfile
 from raytx.orchestrator.core.settings import Settings, Transport, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 
 ORDERS_DEFAULT: Final = 10_000
 # More than any deployment does: sizes the seed data of a closed loop that a duration ends
@@ -280,7 +280,7 @@ class LoadPlan:
         faults = {service: {"seed": self.seed, **values} for service, values in self.faults.items()}
         wanted = {"shards": self.shards, "transport": self.transport}
         chosen = {name: value for name, value in wanted.items() if value is not None}
-        return make_settings(**DataDirectory(self.data).settings() | chosen, faults=faults)
+        return make_settings(**place_at(self.data).settings() | chosen, faults=faults)
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data for the summary."""

@@ -19,7 +19,7 @@ from raytx.loadgen.workloads.workload import Source, Workload, new_run
 from raytx.orchestrator.cli.options import app_path
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.run_all import Plan, find_sagas
 
 SHOP_APP: Final = "raytx.actors.shop:app"
@@ -87,7 +87,7 @@ def app_for(workload: str, data: Path, chosen: str | None) -> str:
     """
     if ":" in workload:
         return _saga_of(workload, chosen or "")[1]
-    return app_path(DataDirectory(data), chosen, BANK_APP if workload == BANK else SHOP_APP)
+    return app_path(place_at(data), chosen, BANK_APP if workload == BANK else SHOP_APP)
 
 
 def _traced(plan: LoadPlan, trace: Trace, run: str) -> Prepared:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
+from postgres_fixtures import postgres, postgres_installed, postgres_url, state_home  # noqa: F401 - fixtures
 from raytx.orchestrator.testing.simulation.failure_catalogue import ROWS, Made
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
 

@@ -7,9 +7,7 @@ load, and a single message waits for nothing.
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import msgspec
@@ -48,8 +46,9 @@ from raytx.orchestrator.core.settings import FaultSettings, Transport
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BATCH_MAX, BatchingServer
 from raytx.orchestrator.rpc.transport import service_actor
-from raytx.orchestrator.runtime.actor import Actor, Process
+from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
 from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.values.codec import encode_plain
@@ -74,13 +73,6 @@ INQUIRIES_MAX = 256
 T = TypeVar("T")
 
 
-class _Manifest(msgspec.Struct, frozen=True):
-    """The part of `created.json` that a service reads: the uuid of each service's database."""
-
-    services: dict[str, str]
-
-
-_MANIFESTS = msgspec.json.Decoder(_Manifest)
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 
 
@@ -113,11 +105,6 @@ class OwnerPort(Protocol):
         """
 
 
-def database_path(data_dir: Path, service: str) -> Path:
-    """The path of a service's database."""
-    return data_dir / "services" / f"{service}.sqlite"
-
-
 class ServiceProcess(Process):
     """The process of a service, with the app and the database that are there."""
 
@@ -140,13 +127,10 @@ class ServiceProcess(Process):
         """Open the service's database as its new owner.
 
         Raises:
-            sqlite3.Error, OSError: the disk is full or fails; it can be tried again.
+            StoreError: its disk or its server fails; it can be tried again.
             DefiniteError: the database is refused.
         """
-        data_dir = Path(spec.data_dir)
-        expected = _expected_uuid(data_dir, spec.name)
-        path = database_path(data_dir, spec.name)
-        return Store(path, spec.name, spec.run, expected_uuid=expected)
+        return Store(place_at(spec.data_dir).open_service(spec.name, spec.run))
 
     def make_call_thread(self, service: str) -> CallThread:
         """Make the thread that runs the service's calls to the outside."""
@@ -265,15 +249,16 @@ class ServiceActor(Actor):
         Raises:
             DefiniteError: E_STORE_REFUSED.
         """
-        return await asyncio.to_thread(_describe, self._path(), transaction)
+        return await asyncio.to_thread(_describe, self._spec, transaction)
 
     async def status(self) -> bytes:
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack."""
         opened = self._state == "serving"
         return self._status(
             self._spec.name,
-            epoch=self._store.database.epoch if opened else 0,
-            restarts=self._store.database.restarts if opened else 0,
+            epoch=self._store.tables.epoch if opened else 0,
+            restarts=self._store.tables.restarts if opened else 0,
+            waiting_for=self._store.tables.waiting_for if opened else "",
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -302,7 +287,7 @@ class ServiceActor(Actor):
         self._store = await self._open_store()
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
-            self._faults = FaultyService(operations, faults, self._store.database.epoch)
+            self._faults = FaultyService(operations, faults, self._store.tables.epoch)
             operations = self._faults.bound
         if self._settings.tracing is not None:
             operations = self._trace(self._settings.tracing, operations)
@@ -331,17 +316,18 @@ class ServiceActor(Actor):
         log_event(
             "serving",
             service=self._spec.name,
-            epoch=self._store.database.epoch,
+            epoch=self._store.tables.epoch,
             prepared=len(held),
-            restarts=self._store.database.restarts,
+            restarts=self._store.tables.restarts,
         )
-        self._spawn(self._register_regularly())
+        is_remote = self._store.tables.is_remote
+        self._spawn(self._confirm_regularly() if is_remote else self._register_regularly())
         self._spawn(self._attend_waiting())
 
     def _trace(self, path: str, operations: Mapping[str, Operation]) -> Mapping[str, Operation]:
         from raytx.actors.runtime.tracing import open_service_spans  # noqa: PLC0415 - OpenTelemetry is loaded only if it is used
 
-        self._spans = open_service_spans(path, self._spec.name, Path(self._spec.data_dir))
+        self._spans = open_service_spans(path, self._spec.name, place_at(self._spec.data_dir).path)
         return operations if self._spans is None else self._spans.within(operations)
 
     async def _open_store(self) -> Store:
@@ -385,9 +371,9 @@ class ServiceActor(Actor):
         self._active.set()
         self._meter.began_s = self._monotonic_s()
         retention = self._retention
-        self._writer.run(
-            partial(self._run, works, retention), self._finish_batch, short=len(works) <= SHORT_MAX
-        )
+        # A turn that may wait for a server must not hold up the event loop
+        short = len(works) <= SHORT_MAX and not self._store.tables.is_remote
+        self._writer.run(partial(self._run, works, retention), self._finish_batch, short=short)
 
     def _run(self, works: list[Work], retention: Retention) -> list[Outcome]:
         return run_batch(self._runner, self._store, works, retention, self._process.wall_ms())
@@ -488,30 +474,33 @@ class ServiceActor(Actor):
 
     async def _register(self) -> None:
         """Register the database at the log, which refuses an older copy and any other database."""
-        database = self._store.database
+        tables = self._store.tables
         delay_s = REGISTER_RETRY_S_MIN
         while True:
             try:
-                reason = await self._owner.register(
-                    self._spec.name, database.uuid, database.sequence
-                )
+                reason = await self._owner.register(self._spec.name, tables.uuid, tables.sequence)
             except IndefiniteError as error:
                 self._detail = f"waiting for the transaction log: {error.message}"
                 await asyncio.sleep(delay_s)
                 delay_s = min(delay_s * 2, REGISTER_RETRY_S_MAX)
                 continue
             if reason:
-                raise DefiniteError(ErrorCode.STORE_REFUSED, f"{self._path()}: {reason}")
+                raise DefiniteError(ErrorCode.STORE_REFUSED, f"{tables.name}: {reason}")
             self._detail = ""
             return
 
     async def _register_regularly(self) -> None:
-        registered = self._store.database.sequence
+        registered = self._store.tables.sequence
         while True:
             await asyncio.sleep(REGISTER_S)
-            if self._store.database.sequence != registered:
-                registered = self._store.database.sequence
+            if self._store.tables.sequence != registered:
+                registered = self._store.tables.sequence
                 await self._register()
+
+    async def _confirm_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(CONFIRM_EVERY_S)
+            await self._writer.result(self._store.tables.confirm)
 
     async def _attend_waiting(self) -> None:
         """Look regularly after messages that wait for replies, and steps that wait for decisions.
@@ -591,7 +580,10 @@ class ServiceActor(Actor):
     def _progress(self) -> tuple[int, int] | None:
         """For the watchdog: the writer's job, and how many messages of the batch are done."""
         job = self._writer.jobs.progress()
-        return None if job is None else (job, self._runner.handled)
+        # A successor would wait for the server too
+        if job is None or self._store.tables.waiting_for:
+            return None
+        return (job, self._runner.handled)
 
     def _failed(self, error: BaseException) -> None:
         """Report a refused database, which an operator has to fix; otherwise end the process.
@@ -624,9 +616,6 @@ class ServiceActor(Actor):
             message=error.message,
         )
 
-    def _path(self) -> Path:
-        return database_path(Path(self._spec.data_dir), self._spec.name)
-
 
 def _load_service(spec: ParticipantSpec) -> Participant:
     found = load_app(spec.app).by_service.get(spec.name)
@@ -645,7 +634,7 @@ def _remote_owners(deployment: str, transport: Transport, refused: Counter[str])
 def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:
     try:
         return opening(), ""
-    except (sqlite3.Error, OSError) as error:
+    except OSError as error:
         return None, str(error)
 
 
@@ -659,25 +648,12 @@ def _encode_replies(replies: list[Reply], session: str = "") -> bytes:
     return encode(ReplyBatch(SCHEMA_VERSION, replies, session))
 
 
-def _describe(path: Path, transaction: str) -> bytes:
-    reader = StoreReader(path)
+def _describe(spec: ParticipantSpec, transaction: str) -> bytes:
+    reader = StoreReader(place_at(spec.data_dir).read_service(spec.name))
     try:
         return encode_plain(list(reader.rows(transaction)))
     finally:
         reader.close()
-
-
-def _expected_uuid(data_dir: Path, service: str) -> str:
-    """The uuid of the service's database by `created.json`; "" where it has none."""
-    manifest = data_dir / "created.json"
-    if not manifest.exists():
-        return ""
-    try:
-        return _MANIFESTS.decode(manifest.read_bytes()).services.get(service, "")
-    except msgspec.MsgspecError as error:
-        raise DefiniteError(
-            ErrorCode.DATA_DIR, f"{manifest} is damaged: {error}; restore it, nothing was changed"
-        ) from None
 
 
 def _in_ms(seconds: float) -> int:

@@ -6,9 +6,8 @@ no Ray, no clock and no waiting here.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -33,6 +32,7 @@ from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
+from raytx.orchestrator.storage.tables import StoreError, StoreFullError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.user_code import describe_failure, is_app_error, traceback_end
 from raytx.orchestrator.values.redaction import redact
@@ -95,16 +95,15 @@ def run_batch(
         now_ms: wall clock, Unix ms.
 
     Raises:
-        sqlite3.Error, OSError: outcome unknown, or the reserved space is used up; this process must
-            end.
+        StoreError: outcome unknown, or the reserved space is used up; this process must end.
         SupersededError, DefiniteError: see `BatchRunner.run`.
     """
-    admitting = store.database.has_room(now_ms)
+    admitting = store.tables.has_room(now_ms)
     try:
         return runner.run(works, retention, now_ms, admitting=admitting)
-    except sqlite3.OperationalError as error:
-        store.undo()
-        if not store.database.make_room(error):
+    except StoreFullError as error:
+        store.rollback()
+        if not store.tables.make_room(error):
             raise
     runner.reload_epochs()
     return runner.run(works, retention, now_ms, admitting=False)
@@ -127,7 +126,7 @@ class BatchRunner:
         self,
         service: str,
         operations: Mapping[str, Operation],
-        store: BatchStore,
+        store: Store,
         provider: Provider | None = None,
     ) -> None:
         self.fence = Fence(store.epochs())
@@ -162,7 +161,7 @@ class BatchRunner:
         Raises:
             SupersededError: another process owns the store; nothing was done.
             DefiniteError: E_STORE_REFUSED: the store is damaged; nothing was done.
-            sqlite3.Error, OSError: outcome unknown; this process must end without replying.
+            StoreError: outcome unknown; this process must end without replying.
         """
         self._store.begin()
         try:
@@ -177,6 +176,8 @@ class BatchRunner:
             self._store.commit(batch.changed, batch.state.writes)
         else:
             self._store.rollback()
+            # The replies rest on caches, which are right only while this process owns the store
+            self._store.tables.confirm()
         return outcomes
 
     def reload_epochs(self) -> None:
@@ -191,6 +192,7 @@ class BatchRunner:
         batch = _Batch(
             self._store, {(w.command.transaction, w.command.step) for w in admitted}, now_ms
         )
+        self._store.expect(_requests(admitted, batch.loaded))
         outcomes.extend(
             Outcome(work, self._handle(work, batch, runs)) for work in finish_first(admitted)
         )
@@ -246,7 +248,7 @@ class BatchRunner:
             return run(self, work, row, batch)
         except _NoOperationError as error:
             return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
-        except sqlite3.Error:
+        except (StoreError, SupersededError):
             raise
         except RefusedRequest as error:
             # Its result cannot be stored, and a repeat would have the same
@@ -527,11 +529,11 @@ class _Batch:
 
     __slots__ = ("changed", "loaded", "now_ms", "state", "waiting")
 
-    def __init__(self, store: BatchStore, keys: set[Key], now_ms: int) -> None:
+    def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}
         self.waiting: dict[Key, Work] = {}
-        self.state = BatchState(store.value, store.keys)
+        self.state = BatchState(store.value, store.sorted_keys, store.tables.key_length_max)
         self.now_ms = now_ms
 
     def row(self, command: Command) -> Row | None:
@@ -571,6 +573,13 @@ _RUNS_DISK_FULL: Final[Mapping[Action, _Run]] = {
     Action.ASK_AGAIN: BatchRunner._refuse_disk_full,  # noqa: SLF001
     Action.RUN_PERFORM: BatchRunner._refuse_disk_full,  # noqa: SLF001
 }
+
+
+def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]:
+    """The request of each message; that of a commit or rollback is in its row."""
+    for work in works:
+        row = rows.get((work.command.transaction, work.command.step))
+        yield work.command.request if row is None else row.request
 
 
 def _with_call(outcome: Outcome, waiting: Mapping[Key, Work]) -> Outcome:
@@ -628,25 +637,3 @@ def _not_yet(command: Command, answer: NotYet) -> Reply:
 
 def _reply(work: Work, status: Status, code: str, message: str) -> Reply:
     return ledger.answer(work.command, status, code, message)
-
-
-class BatchStore(Protocol):
-    """What `BatchRunner` needs of a store; `Store` in `store.py` explains each method."""
-
-    retention: Retention
-
-    def epochs(self) -> dict[int, int]: ...  # noqa: D102 - see Store
-    def begin(self) -> None: ...  # noqa: D102
-    def rollback(self) -> None: ...  # noqa: D102
-    def retain(self, retention: Retention) -> bool: ...  # noqa: D102
-    def load(self, keys: Iterable[Key]) -> dict[Key, Row]: ...  # noqa: D102
-    def value(self, key: str) -> bytes | None: ...  # noqa: D102
-    def keys(self) -> Iterator[str]: ...  # noqa: D102
-    def commit(self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None]) -> None: ...  # noqa: D102
-    def write(  # noqa: D102
-        self,
-        rows: Mapping[Key, Row],
-        was: Mapping[Key, Row],
-        values: Mapping[str, bytes | None],
-        epochs: Mapping[int, int],
-    ) -> None: ...

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.runtime.participant import SupersededError
+from raytx.orchestrator.storage.tables import ANY_LENGTH, SupersededError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -93,6 +93,19 @@ class MemoryStore(Contents):
             # Syncs what an earlier owner has written, before anything is answered from it
             journal.commit(self._staged)
         self._owner = journal.owner
+
+    @property
+    def tables(self) -> Any:
+        """It is its own tables."""
+        return self
+
+    key_length_max, is_remote, waiting_for = ANY_LENGTH, False, ""
+
+    def confirm(self) -> None:
+        """Do nothing: `begin` has checked the owner."""
+
+    def expect(self, requests: Iterable[bytes]) -> None:
+        """Do nothing: all values are at hand."""
 
     def epochs(self) -> dict[int, int]:
         """The highest epoch seen of each partition."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.messages import Kind, Status
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, database_bytes
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -55,16 +55,16 @@ class ServiceMeter:
         figures.refused(self._refused)
         if store is None:
             return figures.plain()
-        figures.value("restarts", store.database.restarts)
-        figures.value("epoch", store.database.epoch)
+        figures.value("restarts", store.tables.restarts)
+        figures.value("epoch", store.tables.epoch)
         figures.value("pending", pending, service=service)
         figures.value("held", len(in_doubt), service=service)
         figures.value("in_doubt", in_doubt.in_doubt, service=service)
         figures.value("inquiries", self.inquiries, service=service)
         figures.histogram("batch_messages", self.messages, service=service)
         figures.histogram("batch_ms", self.took_ms, service=service)
-        figures.histogram("commit_ms", store.database.commit_ms)
-        figures.value("database_bytes", database_bytes(store.path))
+        figures.histogram("commit_ms", store.tables.commit_ms)
+        figures.value("database_bytes", store.tables.size_bytes)
         for kind, counts in zip(_KINDS, self.answers, strict=True):
             for status, count in zip(_STATUSES, counts, strict=True):
                 if count:

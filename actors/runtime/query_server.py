@@ -107,6 +107,7 @@ class QueryServer:
         )
 
     def _run(self, calls: Sequence[_Call]) -> None:
+        self._store.tables.confirm()
         until_s = time.perf_counter() + TURN_S
         for call in calls:
             for query in call.queries[len(call.replies) :]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 from ormsgpack import packb
 
+from raytx.orchestrator.storage.tables import ANY_LENGTH
 from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, with_extensions
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -45,17 +46,22 @@ class BatchState:
     Args:
         stored: returns the encoded value of a key, None where it is absent.
         stored_keys: returns all keys that are stored.
+        key_length_max: how many characters the store takes in a key.
 
     Attributes:
         writes: encoded values by key; None where the key was deleted.
     """
 
-    __slots__ = ("_stored_keys", "stored", "writes")
+    __slots__ = ("_stored_keys", "key_length_max", "stored", "writes")
 
     def __init__(
-        self, stored: Callable[[str], bytes | None], stored_keys: Callable[[], Iterable[str]]
+        self,
+        stored: Callable[[str], bytes | None],
+        stored_keys: Callable[[], Iterable[str]],
+        key_length_max: int = ANY_LENGTH,
     ) -> None:
         self.stored, self._stored_keys = stored, stored_keys
+        self.key_length_max = key_length_max
         self.writes: dict[str, bytes | None] = {}
 
     def keys(self) -> set[str]:
@@ -107,6 +113,11 @@ class OperationState(MutableMapping[str, Any]):
     def __setitem__(self, key: str, value: Any) -> None:
         if type(key) is not str:
             raise TypeError(f"a key of the state must be text; got {key!r}")
+        if len(key) > self._batch.key_length_max:
+            raise ValueError(
+                f"state[{key[:40]!r}...]: the key has {len(key)} characters, this database takes "
+                f"{self._batch.key_length_max}: use a hash of it"
+            )
         try:
             # Most values have only types that msgpack has
             packed = packb(value, None, NATIVE_ONLY)

@@ -1,38 +1,26 @@
 """Reads a service's database while the service runs or not: ledger rows, state and audit."""
 
+# ruff: noqa: S608 - queries are made of constants and the names of tables
+
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import ItemsView, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.store import (
-    PURGED,
-    READABLE_SCHEMA,
-    ROW_COLUMNS,
-    STORE_MIGRATIONS,
-    row_of,
-    value_crc,
-)
+from raytx.actors.runtime.store import row_of, value_crc
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, StepState
-from raytx.orchestrator.storage.sqlite.database import open_reader, refused
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.migrations import check_readable
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, StoreError
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from pathlib import Path
 
-    from raytx.orchestrator.storage.sqlite.disk import Files
 
-_STATES = "SELECT txn, step, operation, state FROM ledger ORDER BY txn, step"
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
-_ROWS = f"SELECT {ROW_COLUMNS} FROM ledger"  # noqa: S608 - a constant
 
 
 class Audit(Protocol):
@@ -57,20 +45,13 @@ class StoreReader:
     """A `LedgerReader` over one snapshot of a service's database.
 
     Args:
-        path: the database.
+        snapshot: from `Place.read_service`; the reader closes it.
         audit: the service's own checks.
-        files: the disk.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or cannot be read.
     """
 
-    def __init__(self, path: Path, audit: Audit = _no_checks, *, files: Files = REAL_FILES) -> None:
-        self._path = path
-        self._connection = open_reader(path, files)
-        check_readable(self._connection, path, STORE_MIGRATIONS, oldest=READABLE_SCHEMA)
-        self._connection.text_factory = _text
-        self._audit = audit
+    def __init__(self, snapshot: Snapshot, audit: Audit = _no_checks) -> None:
+        self._sql, self._audit = snapshot, audit
+        self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """All rows, or those of one transaction, in id order; `audit` names the damaged ones."""
@@ -82,36 +63,36 @@ class StoreReader:
         Raises:
             DefiniteError: E_STORE_REFUSED where the ledger cannot be read to its end.
         """
+        query = f"SELECT txn, step, operation, state FROM {self._sql.prefix}ledger"
         try:
-            for transaction, step, operation, state in self._connection.execute(_STATES):
+            for transaction, step, operation, state in self._sql.stream(
+                f"{query} ORDER BY txn, step"
+            ):
                 if type(transaction) is type(step) is type(operation) is str:
                     yield StepState(
                         transaction, step, operation, _STATE_NAMES.get(state) or str(state)
                     )
-        except sqlite3.Error as error:
-            raise refused(self._path, f"its ledger cannot be read: {error}") from error
+        except StoreError as error:
+            raise self._sql.damaged(f"its ledger cannot be read: {error}") from error
 
     def held(self) -> Iterator[LedgerRow]:
         """The rows that are PREPARED, in id order; fast also with a long history."""
-        for columns in self._connection.execute(f"{_ROWS} WHERE state = 0 ORDER BY txn"):
+        for columns in self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn"):
             row = _ledger_row(columns)
             if row is not None:
                 yield row
 
     def state(self) -> Mapping[str, Any]:
         """The service's state, read on demand, until the reader is closed."""
-        return SnapshotState(self._connection)
+        return SnapshotState(self._sql)
 
     def epochs(self) -> dict[int, int]:
         """The highest epoch that the service has seen of each partition."""
-        return dict(self._connection.execute("SELECT partition, epoch FROM epochs").fetchall())
+        return dict(self._sql.stream(f"SELECT partition, epoch FROM {self._sql.prefix}epochs"))
 
     def purged(self) -> bool:
         """Whether rows were purged, so that the others do not add up to the state."""
-        return (
-            self._connection.execute("SELECT 1 FROM meta WHERE name = ?", (PURGED,)).fetchone()
-            is not None
-        )
+        return PURGED in self._sql.meta
 
     def audit(self) -> ServiceAudit:
         """Run the service's own audit, and verify the checksums of all rows and values."""
@@ -126,7 +107,7 @@ class StoreReader:
 
     def close(self) -> None:
         """Release the snapshot."""
-        self._connection.close()
+        self._sql.close()
 
     def _checked(self, rows: Iterator[LedgerRow]) -> ServiceAudit:
         try:
@@ -139,15 +120,15 @@ class StoreReader:
     def _audited_rows(self, damaged: list[str]) -> Iterator[LedgerRow]:
         try:
             yield from self._rows(None, damaged)
-        except sqlite3.Error as error:
+        except StoreError as error:
             damaged.append(f"the ledger cannot be read to its end: {error}")
 
     def _rows(self, transaction: str | None, damaged: list[str]) -> Iterator[LedgerRow]:
         if transaction is None:
-            cursor = self._connection.execute(f"{_ROWS} ORDER BY txn, step")
+            cursor = self._sql.stream(f"{self._select} ORDER BY txn, step")
         else:
-            cursor = self._connection.execute(
-                f"{_ROWS} WHERE txn = ? ORDER BY txn, step", (transaction,)
+            cursor = self._sql.stream(
+                f"{self._select} WHERE txn = ? ORDER BY txn, step", (transaction,)
             )
         for columns in cursor:
             row = _ledger_row(columns)
@@ -161,48 +142,50 @@ class StoreReader:
 
     def _damaged_values(self) -> Iterator[str]:
         try:
-            for key, value, crc in self._connection.execute(
-                "SELECT key, value, crc FROM state ORDER BY key"
+            for key, value, crc in self._sql.stream(
+                f"SELECT key, value, crc FROM {self._sql.prefix}state ORDER BY key"
             ):
                 if type(key) is not str or type(value) is not bytes or value_crc(key, value) != crc:
                     yield f"the state's value of {key!r} is damaged: its checksum does not fit"
-        except sqlite3.Error as error:
+        except StoreError as error:
             yield f"the state cannot be read to its end: {error}"
 
 
 class SnapshotState(Mapping[str, Any]):
     """A snapshot of a service's state, read on demand; `items()` streams in key order."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
+    def __init__(self, sql: Snapshot) -> None:
+        self._sql = sql
 
     def __getitem__(self, key: str) -> Any:
-        columns = self._connection.execute(
-            "SELECT value FROM state WHERE key = ?", (key,)
-        ).fetchone()
-        if columns is None:
+        value = self._sql.value(f"SELECT value FROM {self._sql.prefix}state WHERE key = ?", (key,))
+        if value is None:
             raise KeyError(key)
-        return decode_plain(columns[0])
+        return decode_plain(value)
 
     def __iter__(self) -> Iterator[str]:
-        return (key for (key,) in self._connection.execute("SELECT key FROM state ORDER BY key"))
+        return (
+            key
+            for (key,) in self._sql.stream(f"SELECT key FROM {self._sql.prefix}state ORDER BY key")
+        )
 
     def __len__(self) -> int:
-        (count,) = self._connection.execute("SELECT count(*) FROM state").fetchone()
-        return int(count)
+        return int(self._sql.value(f"SELECT count(*) FROM {self._sql.prefix}state"))
 
     def items(self) -> ItemsView[str, Any]:
         """All keys and values, in one query."""
-        return _StreamedItems(self, self._connection)
+        return _StreamedItems(self, self._sql)
 
 
 class _StreamedItems(ItemsView[str, Any]):
-    def __init__(self, state: SnapshotState, connection: sqlite3.Connection) -> None:
+    def __init__(self, state: SnapshotState, sql: Snapshot) -> None:
         super().__init__(state)
-        self._connection = connection
+        self._sql = sql
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        for key, value in self._connection.execute("SELECT key, value FROM state ORDER BY key"):
+        for key, value in self._sql.stream(
+            f"SELECT key, value FROM {self._sql.prefix}state ORDER BY key"
+        ):
             yield key, decode_plain(value)
 
 
@@ -223,11 +206,6 @@ def _ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
         row.prepared_ms,
         row.finished_ms,
     )
-
-
-def _text(stored: bytes) -> str:
-    """Decode text also where damage has made it invalid UTF-8; its checksum shows the damage."""
-    return stored.decode("utf-8", "backslashreplace")
 
 
 def _plain(payload: bytes) -> Any:

@@ -30,7 +30,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.saga import Context, Saga, encode_plain
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 SHOP = "raytx.actors.shop:app"
 RUN = "direct"
@@ -59,15 +59,13 @@ class BaselineStores:
         with ExitStack() as undo:
             lock = directory.lock()
             undo.callback(lock.release)
-            manifest = directory.create_databases(self.app.services, create_log)
-            self.log = LogStore(
-                directory.log_path, RUN, retention_ms, expected_uuid=manifest.log, clock=now_ms
-            )
+            directory.create_stores(self.app.by_service)
+            self.log = LogStore(directory.open_log(RUN), RUN, retention_ms, clock=now_ms)
             undo.callback(self.log.close)
             self.services: dict[str, Store] = {}
             for service in self.app.services:
                 store = self.services[service.name] = Store(
-                    directory.service_path(service.name), service.name, RUN
+                    directory.open_service(service.name, RUN)
                 )
                 undo.callback(store.close)
             self._closing = undo.pop_all()

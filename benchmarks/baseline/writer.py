@@ -120,7 +120,7 @@ class OrderWriter:
         store.begin()
         store.write(rows, was, values, {})
         # Without the store's own commit, which updates caches that are not read here
-        store.database.commit()
+        store.tables.commit()
 
     def _reserved(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, list[int]] = {}

@@ -21,9 +21,9 @@ from benchmarks.measure import orders, validity
 from benchmarks.measure.other_drivers import AsyncPort, ThreadedPort
 from benchmarks.measure.process_stats import ProcessMeter
 from benchmarks.measure.run_plan import ON_POSTGRES, Measured, Plan, System
-from benchmarks.systems.postgres import Server, postgres_server
 from benchmarks.systems.shop_in_memory import Money, Outbox, Parcels, Stock
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
+from raytx.orchestrator.testing.postgres_server import PostgresServer
 
 REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
 # Connections to its database, and maximum number of threads: more would wait for a connection
@@ -185,7 +185,7 @@ def _port(plan: Plan, shop: Shop) -> ThreadedPort | AsyncPort:
 
 
 def _measure(
-    plan: Plan, shop: Shop, port: ThreadedPort | AsyncPort, server: Server | None
+    plan: Plan, shop: Shop, port: ThreadedPort | AsyncPort, server: PostgresServer | None
 ) -> Measured:
     workload = orders.workload_of(plan)
     with port:
@@ -217,10 +217,10 @@ def _measure(
 
 
 @contextmanager
-def _database(plan: Plan) -> Iterator[tuple[str, Server | None]]:
+def _database(plan: Plan) -> Iterator[tuple[str, PostgresServer | None]]:
     if plan.system in ON_POSTGRES:
-        with postgres_server(plan.scratch) as server:
-            yield server.url, server
+        with PostgresServer(plan.scratch) as server:
+            yield server.url.replace("postgresql:", "postgresql+psycopg:"), server
         return
     with tempfile.TemporaryDirectory(prefix="raytx-bench-", dir=plan.scratch or None) as made:
         yield f"sqlite:///{Path(made) / 'dbos.sqlite'}", None

@@ -31,6 +31,7 @@ from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import LogLevel, Settings
 from raytx.orchestrator.deploy.ray_head import wait_for_warm_workers
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -158,7 +159,7 @@ class _Run:
         return look(self._statuses(), self._data, self._client.deployment.app)
 
     def _wait_until_ended(self) -> None:
-        self.all_ended &= wait_until_finished(DataDirectory(self._data).log_path, END_WAIT_S_MAX)
+        self.all_ended &= wait_until_finished(DataDirectory(self._data), END_WAIT_S_MAX)
 
 
 def summary(tally: Tally, usage: Usage) -> Measured:
@@ -182,7 +183,7 @@ def summary(tally: Tally, usage: Usage) -> Measured:
 def _log_open_s(data: Path) -> float:
     """Return how long the transaction log takes to open, with the deployment stopped."""
     began_s = time.perf_counter()
-    LogStore(DataDirectory(data).log_path, "opening", WEEK_MS).close()
+    LogStore(SqliteLogTables(DataDirectory(data).log_path, "opening"), "opening", WEEK_MS).close()
     return time.perf_counter() - began_s
 
 

@@ -57,7 +57,7 @@ def run(plan: Plan) -> Measured:
                 if plan.warm_up
                 else 0
             )
-            wait_until_finished(DataDirectory(data).log_path, END_WAIT_S_MAX)
+            wait_until_finished(DataDirectory(data), END_WAIT_S_MAX)
             kill = _Kill(client, plan, workload, data)
             measured = kill.measure()
             app = client.deployment.app
@@ -96,7 +96,7 @@ class _Kill:
         finally:
             os.kill(pids[STOPPED], signal.SIGCONT)
         tally, outcome_s = placing.result()
-        self.all_ended = wait_until_finished(DataDirectory(self._data).log_path, END_WAIT_S_MAX)
+        self.all_ended = wait_until_finished(DataDirectory(self._data), END_WAIT_S_MAX)
         rest_s = time.time()
         measured = summary(tally, meter.stop())
         served_s = served_again(self._data, killed_s)

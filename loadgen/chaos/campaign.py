@@ -31,7 +31,7 @@ from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import load_app
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 # More than can be placed, so that the feed does not end
@@ -94,7 +94,7 @@ class CliDeployment:
         environment: Mapping[str, str] | None = None,
         command: tuple[str, ...] = (),
     ) -> None:
-        self.directory = DataDirectory(data)
+        self.place = place_at(data)
         self.environment, self._command = environment or os.environ, command
         values = settings.model_dump(mode="json", exclude_defaults=True)
         self._options = [
@@ -133,7 +133,7 @@ class CliDeployment:
             "raytx.loadgen.cli",
             command,
             "--data",
-            str(self.directory.path),
+            str(self.place.path),
             *options,
         ]
         return subprocess.run(  # noqa: S603 - this interpreter, this package
@@ -161,7 +161,7 @@ class Campaign:
         environment: Mapping[str, str] | None = None,
         command: tuple[str, ...] = (),
     ) -> None:
-        data = deployed.directory.path
+        data = deployed.place.path
         self.deployed, self.targets = deployed, Targets(data)
         self.load = LoadProcess(
             LoadOptions(
@@ -236,10 +236,10 @@ class Campaign:
         result = CampaignResult(
             terminal_s, time.monotonic() - self._began_s, failures=self._failures
         )
-        result.checks["online audit"] = audit(self.deployed.directory.path, self._app)
+        result.checks["online audit"] = audit(self.deployed.place.path, self._app)
         self.close()
         self.deployed.down()
-        offline = audit(self.deployed.directory.path, self._app)
+        offline = audit(self.deployed.place.path, self._app)
         bounds = Limits(
             commits_min=limits.commits_min,
             aborts_min=limits.aborts_min,
@@ -250,7 +250,7 @@ class Campaign:
         )
         history = read_history(sorted(self._histories.glob("*.jsonl")))
         result.checks["history"] = check(
-            history, self.deployed.directory.path, self._app, bounds, offline
+            history, self.deployed.place.path, self._app, bounds, offline
         )
         result.checks["offline audit"] = offline
         result.counts["operations"] = len(history.operations)
@@ -262,7 +262,7 @@ class Campaign:
         self.load.drain()
         took_s = None
         while took_s is None and time.monotonic() - healed_s < END_WAIT_S_MAX:
-            with closing(LogReader(self.deployed.directory.log_path)) as log:
+            with closing(LogReader(self.deployed.place.read_log())) as log:
                 if log.open_count() == 0 and (self.load.drained or self.load.ended):
                     took_s = time.monotonic() - healed_s
             self._pause.wait(POLL_S)
@@ -292,7 +292,7 @@ def run_directories(options: CampaignOptions) -> Iterator[tuple[Path, Path]]:
                 options.data.absolute().with_name(f"{options.data.name}-history"),
             )
             histories.mkdir(exist_ok=True)
-            if DataDirectory(data).running() is not None:
+            if place_at(data).running() is not None:
                 raise DefiniteError(
                     ErrorCode.DATA_DIR_IN_USE,
                     f"a deployment runs on {data}, and chaos needs one of its own: "

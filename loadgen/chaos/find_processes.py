@@ -20,7 +20,8 @@ import psutil
 
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive
 
 POLL_S = 0.005
@@ -35,7 +36,7 @@ class Targets:
     """
 
     def __init__(self, data: Path) -> None:
-        self.directory = DataDirectory(data)
+        self.place = place_at(data)
         # Never set, only waited for: nothing signals a new process
         self._pause = threading.Event()
 
@@ -50,11 +51,9 @@ class Targets:
         Raises:
             IndefiniteError: E_UNREACHABLE: none ever did.
         """
-        record = self.directory.record()
+        record = self.place.record()
         if record is None:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"nothing ever ran on {self.directory.path}"
-            )
+            raise IndefiniteError(ErrorCode.UNREACHABLE, f"nothing ever ran on {self.place.path}")
         return record
 
     def actor(self, name: str) -> ProcessId | None:
@@ -68,7 +67,7 @@ class Targets:
         There are several while an old one has not noticed that it was replaced.
         """
         found = []
-        for path in self.directory.path.joinpath("logs").glob(f"{name}-*.jsonl"):
+        for path in self.place.path.joinpath("logs").glob(f"{name}-*.jsonl"):
             match = _LOG_FILE.fullmatch(path.name)
             if match is None or match[1] != name:
                 continue
@@ -118,14 +117,14 @@ class Targets:
 
     def has_logged(self, name: str, process: ProcessId, event: str) -> bool:
         """Return whether that process of an actor has written an event of that name."""
-        path = self.directory.path / "logs" / f"{name}-{process.pid}.jsonl"
+        path = self.place.path / "logs" / f"{name}-{process.pid}.jsonl"
         return path.is_file() and f'"event":"{event}"' in path.read_text(errors="replace")
 
     def wait_serving(self, other_than: str, limit_s: float) -> bool:
         """Wait until a deployment serves whose run is not `other_than`; return whether one does."""
         end_s = time.monotonic() + limit_s
         while time.monotonic() < end_s:
-            record = self.directory.running()
+            record = self.place.running()
             if record is not None and record.state == "serving" and record.run != other_than:
                 return True
             self._pause.wait(POLL_S * 10)

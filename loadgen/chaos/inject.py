@@ -228,7 +228,7 @@ class FaultInjector:
         return [fault]
 
     def _full_disk(self, step: Step) -> list[InjectedFault]:
-        with full_disk(self._targets.directory.path):
+        with full_disk(self._targets.place.path):
             # Every order needs the log
             fault = self._record(step, "log")
             self._healing.wait(step.hold_ms / 1_000)

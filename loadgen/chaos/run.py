@@ -202,7 +202,7 @@ def _inject_under_load(
         view.say("healed: waiting until every transaction has ended, then checking")
         result = campaign.finish(options.limits())
     if options.rpc_percent:
-        result.counts["calls_lost"] = calls_lost(campaign.targets.directory.path)
+        result.counts["calls_lost"] = calls_lost(campaign.targets.place.path)
         if not result.counts["calls_lost"]:
             result.failures.append("no lost call was noticed")
     return ChaosReport.of(

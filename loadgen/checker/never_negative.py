@@ -9,13 +9,13 @@ to have seen there must lie between the extremes.
 from __future__ import annotations
 
 import re
-import sqlite3
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.snapshots import LedgerView
 from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.storage.sqlite.database import scratch_database
 
 _CHUNK: Final = 20_000
 _SCHEMA: Final = """
@@ -52,8 +52,7 @@ class NeverNegativeCheck:
 
     def __init__(self, report: CheckReport) -> None:
         self._report = report
-        # SQLite's private temporary database: on disk once it grows, deleted when closed
-        self._database = sqlite3.connect("", isolation_level=None)
+        self._database = scratch_database()
         self._database.executescript(_SCHEMA + "BEGIN;")
         self._moves: list[tuple[str, int, int]] = []
 

@@ -12,7 +12,7 @@ from typing import Any, Protocol, runtime_checkable
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 
 
@@ -71,18 +71,18 @@ def open_stores(data_dir: Path, app: App) -> Iterator[Stores]:
         DefiniteError: E_STORE_REFUSED when one cannot be read; E_CONFIG when a service's reader
             shows no state.
     """
-    directory = DataDirectory(data_dir)
+    place = place_at(data_dir)
     with ExitStack() as stack:
-        with closing(LogReader(directory.log_path)) as earlier:
+        with closing(LogReader(place.read_log())) as earlier:
             settled_sequence = earlier.last_record
         ledgers: dict[str, LedgerView] = {}
         for name, service in app.by_service.items():
-            reader = stack.enter_context(closing(service.reader(directory.service_path(name))))
+            reader = stack.enter_context(closing(service.reader(place.read_service(name))))
             if not isinstance(reader, LedgerView):
                 raise DefiniteError(
                     ErrorCode.CONFIG,
                     f"service {name!r}: its reader shows no state, so it cannot be checked",
                 )
             ledgers[name] = reader
-        log = stack.enter_context(closing(LogReader(directory.log_path)))
+        log = stack.enter_context(closing(LogReader(place.read_log())))
         yield Stores(log, ledgers, settled_sequence)

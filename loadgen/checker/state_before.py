@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from raytx.actors.runtime.state import encode_value
 from raytx.loadgen.checker.snapshots import LedgerView
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 
 
 class StateBefore(NamedTuple):
@@ -48,7 +48,7 @@ def read_state_before(data_dir: Path, app: App, rows_max: int) -> dict[str, Stat
     """
     found: dict[str, StateBefore] = {}
     for name, service in app.by_service.items():
-        with closing(service.reader(DataDirectory(data_dir).service_path(name))) as reader:
+        with closing(service.reader(place_at(data_dir).read_service(name))) as reader:
             earlier = _read(reader, rows_max) if isinstance(reader, LedgerView) else None
         if earlier is not None and earlier.rows:
             found[name] = earlier

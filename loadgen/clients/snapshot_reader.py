@@ -19,7 +19,7 @@ from raytx.loadgen.clients.history import HistoryWriter
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 
 PAUSE_S: Final = 0.02
 # Maximum share of the time that is spent reading: the deployment needs the processors
@@ -118,8 +118,8 @@ class SnapshotWatcher:
         pause_s: float = PAUSE_S,
         seed: int = 1,
     ) -> None:
-        self._directory, self._app, self._history, self._pause_s = (
-            DataDirectory(data_dir),
+        self._place, self._app, self._history, self._pause_s = (
+            place_at(data_dir),
             app,
             history,
             pause_s,
@@ -161,7 +161,7 @@ class SnapshotWatcher:
 
     def _look(self, service: str, view: View) -> None:
         try:
-            reader = self._app.by_service[service].reader(self._directory.service_path(service))
+            reader = self._app.by_service[service].reader(self._place.read_service(service))
         except DefiniteError:
             # It cannot be read at the moment, for example because its owner was killed during a
             # checkpoint: the next round tries again

@@ -16,7 +16,7 @@ from raytx.loadgen.workloads.workload import Answer, NumberedFeed, Work
 from raytx.orchestrator.core.saga import Saga, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 # File in the data directory with the number of the next example that no run has taken
@@ -38,7 +38,7 @@ def take_samples(data: Path, number: int) -> int:
     Raises:
         DefiniteError: E_DATA_DIR when the reservation cannot be stored.
     """
-    path = DataDirectory(data).path / NEXT_SAMPLE
+    path = place_at(data).path / NEXT_SAMPLE
     try:
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+") as file:
             # Runs may begin at the same time
@@ -60,7 +60,7 @@ def _last_record(data: Path) -> int:
 
     For a data directory on which runs have placed examples without the file.
     """
-    with closing(LogReader(DataDirectory(data).log_path)) as reader:
+    with closing(LogReader(place_at(data).read_log())) as reader:
         return reader.last_record
 
 

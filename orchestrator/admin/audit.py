@@ -20,7 +20,7 @@ from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, 
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import Resolved, State, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -161,27 +161,27 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
         DefiniteError: E_DATA_DIR where there is none; E_STORE_REFUSED where a database cannot be
             read.
     """
-    directory = DataDirectory(data_dir)
-    log_path = directory.log_path
-    if not log_path.parent.is_dir():
+    place = place_at(data_dir)
+    if not place.exists():
         raise DefiniteError(
             ErrorCode.DATA_DIR,
-            f"{data_dir}: no deployment ever ran there; name its data directory with --data",
+            f"{place.data}: no deployment ever ran there; name its data directory with --data",
         )
-    absent = _never_created(directory, app)
+    # Added to the app after its last start
+    absent = {name for name in app.by_service if not place.has_service(name)}
     # A decision is durable before any commit or rollback is sent, and a Begun record before any
     # prepare. So a log that is read after the ledgers has the cause of every row: a row without a
     # cause is a violation, never a matter of timing. The reverse, a log that is ahead of a ledger,
     # is normal while transactions run; reading the log also before the ledgers tells how far ahead
     # it may be. With the deployment down, both readings are the same.
     with ExitStack() as stack:
-        earlier = stack.enter_context(closing(LogReader(log_path)))
+        earlier = stack.enter_context(closing(LogReader(place.read_log())))
         ledgers = {
-            name: stack.enter_context(closing(service.reader(directory.service_path(name))))
+            name: stack.enter_context(closing(service.reader(place.read_service(name))))
             for name, service in app.by_service.items()
             if name not in absent
         }
-        later = stack.enter_context(closing(LogReader(log_path)))
+        later = stack.enter_context(closing(LogReader(place.read_log())))
         report = audit_snapshots(app, earlier, ledgers, later, progress)
     report.left_out += [f"service {name!r}: it has no database yet" for name in sorted(absent)]
     return report
@@ -445,21 +445,6 @@ class _Audit:
             self._purged_rows += len(rows) - len(violations)
             for violation in violations:
                 self.report.add(violation)
-
-
-def _never_created(directory: DataDirectory, app: App) -> set[str]:
-    """Return services that were added to the app after its last start, and have no database yet.
-
-    A database that was created and is missing is not among them: opening it fails.
-    """
-    manifest = directory.manifest()
-    if manifest is None:
-        return set()
-    return {
-        name
-        for name in app.by_service
-        if name not in manifest.services and not directory.service_path(name).exists()
-    }
 
 
 def _ignore(_stage: str, _done: int, _total: int) -> None:

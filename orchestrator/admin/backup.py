@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import sqlite3
 import tempfile
 import time
 from collections.abc import Callable
@@ -21,17 +20,19 @@ import msgspec
 
 from raytx.orchestrator.deploy.code_copy import FOLDER
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory, stopped
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import stopped
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.disk_full import name_cause
 from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
 from raytx.orchestrator.storage.sqlite.snapshots import Snapshot, take_snapshots
+from raytx.orchestrator.storage.sqlite.tables import SqliteSql
+from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.queries import counts_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raytx.orchestrator.storage.data_directory import DeploymentRecord, Manifest
+    from raytx.orchestrator.storage.place import DeploymentRecord, Manifest
 
 # Called with the database that is being copied, the bytes copied so far, and their total.
 Progress = Callable[[str, int, int], None]
@@ -174,7 +175,7 @@ def _draft_of(target: Path) -> Iterator[Path]:
             yield draft
         finally:
             lock.release()
-    except sqlite3.Error as error:
+    except StoreError as error:
         raise _refused(target, f"the databases cannot be copied: {error}") from error
     except OSError as error:
         reason = error.strerror or str(error)
@@ -229,11 +230,7 @@ def _copy_databases(
             _check_room(directory, draft, 0)
             progress(name, before + count, total)
 
-        try:
-            snapshot.copy(place, copied)
-        except sqlite3.Error as error:
-            name_cause(REAL_FILES, place, error)
-            raise
+        snapshot.copy(place, copied)
         snapshot.close()
         done += size
     return total
@@ -261,7 +258,7 @@ def _check_room(directory: DataDirectory, draft: Path, needed: int) -> None:
 def _counts(log_path: Path) -> dict[str, int]:
     connection = REAL_FILES.connect(log_path, "rw")
     try:
-        return counts_of(connection)
+        return counts_of(SqliteSql(connection))
     finally:
         connection.close()
 

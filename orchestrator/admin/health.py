@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
@@ -25,7 +26,7 @@ from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from raytx.orchestrator.core.records import Pause
-    from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
@@ -75,12 +76,12 @@ class Observed:
 
 
 def observe(
-    directory: DataDirectory, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
+    place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
 ) -> Observed:
     """Read the present state of a deployment.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         record: of the deployment that runs there.
         actors: their present statuses.
 
@@ -88,14 +89,14 @@ def observe(
         DefiniteError: E_STORE_REFUSED: the log cannot be read.
     """
     now_ms = time.time_ns() // 1_000_000
-    with closing(LogReader(directory.log_path)) as log:
+    with closing(LogReader(place.read_log())) as log:
         backlog, pauses = log.backlog(now_ms), log.pauses()
-    disk = os.statvfs(directory.path)
+    disk = os.statvfs(place.path)
     return Observed(
         actors=actors,
         backlog=backlog,
         now_ms=now_ms,
-        without_reserve=databases_without_reserve(directory, record.services),
+        without_reserve=place.without_reserve(record.services),
         free_bytes=disk.f_bavail * disk.f_frsize,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
@@ -303,16 +304,6 @@ _REMEDIES: dict[str, str] = {
     "`raytx audit`, and find out which database was changed",
 }
 _REMEDY_OF_OTHERS = "fix what the service reports; the next attempt then succeeds"
-
-
-def databases_without_reserve(directory: DataDirectory, services: Sequence[str]) -> list[str]:
-    """Return the databases that have used up their reserved space, as paths below the directory."""
-    databases = [directory.log_path, *(directory.service_path(name) for name in services)]
-    return [
-        str(path.relative_to(directory.path))
-        for path in databases
-        if path.exists() and not path.with_name(f"{path.name}.ballast").exists()
-    ]
 
 
 def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, str]) -> str:

@@ -15,7 +15,7 @@ from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.core.records import Act, Pauses
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -23,7 +23,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 if TYPE_CHECKING:
     from raytx.orchestrator.client.client import Client
     from raytx.orchestrator.client.handle import Handle
-    from raytx.orchestrator.transaction_log.operator_acts import StoredAct
+    from raytx.orchestrator.storage.log_rows import StoredAct
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
@@ -76,7 +76,7 @@ class Operator:
 
     def __init__(self, client: Client, timeout_s: float = TIMEOUT_S) -> None:
         self._client, self._timeout_s = client, timeout_s
-        self._log_path = DataDirectory(client.deployment.data_dir).log_path
+        self._place = place_at(client.deployment.data_dir)
 
     def select(self, selection: Selection) -> list[Selected]:
         """Return the selected transactions; those of a query the newest first.
@@ -84,7 +84,7 @@ class Operator:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
         """
-        with closing(LogReader(self._log_path)) as log:
+        with closing(LogReader(self._place.read_log())) as log:
             if isinstance(selection, TransactionQuery):
                 selection = correct_names(
                     selection, log, lambda: names_of(self._client.deployment.app)
@@ -185,7 +185,7 @@ class Operator:
 
     def pauses(self) -> Pauses:
         """Return what is paused, by whom and why."""
-        with closing(LogReader(self._log_path)) as log:
+        with closing(LogReader(self._place.read_log())) as log:
             return log.pauses()
 
     def acts(self, transaction: str | None = None, limit: int = 100) -> list[StoredAct]:
@@ -195,7 +195,7 @@ class Operator:
             transaction: only actions on it; "" = only pauses and resumptions.
             limit: at most so many.
         """
-        with closing(LogReader(self._log_path)) as log:
+        with closing(LogReader(self._place.read_log())) as log:
             return log.acts(transaction, limit)
 
     def _act(

@@ -25,7 +25,8 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.trace_context import parse
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.codec import to_plain
@@ -216,16 +217,16 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
             ids begin with these digits; E_STORE_REFUSED where the log cannot be read.
     """
     notes: list[str] = []
-    with closing(LogReader(DataDirectory(data_dir).log_path)) as log:
+    with closing(LogReader(place_at(data_dir).read_log())) as log:
         transaction = _identified(log, transaction, notes)
     with ExitStack() as stack:
         # The log is read last: it then has the cause of every row in the ledgers.
-        directory = DataDirectory(data_dir)
+        place = place_at(data_dir)
         ledgers = {
             name: stack.enter_context(closing(reader))
-            for name, reader in _open_ledgers(directory, app, notes)
+            for name, reader in _open_ledgers(place, app, notes)
         }
-        log = stack.enter_context(closing(LogReader(directory.log_path)))
+        log = stack.enter_context(closing(LogReader(place.read_log())))
         return join_timeline(app, log, ledgers, transaction, notes)
 
 
@@ -382,12 +383,10 @@ def _identified(log: LogReader, text: str, notes: list[str]) -> str:
     return found[0]
 
 
-def _open_ledgers(
-    directory: DataDirectory, app: App, notes: list[str]
-) -> Iterator[tuple[str, LedgerReader]]:
+def _open_ledgers(place: Place, app: App, notes: list[str]) -> Iterator[tuple[str, LedgerReader]]:
     for name, service in app.by_service.items():
         try:
-            yield name, service.reader(directory.service_path(name))
+            yield name, service.reader(place.read_service(name))
         except DefiniteError as error:
             notes.append(f"the ledger of {name} cannot be read: {error}")
 

@@ -21,10 +21,10 @@ from raytx.orchestrator.cli.web_server import (
     url_of,
 )
 from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.storage.place import Place
 
 if TYPE_CHECKING:
     from raytx.orchestrator.console.security import Access
-    from raytx.orchestrator.storage.data_directory import DataDirectory
 
 PORT_DEFAULT = 8300
 CONNECTIONS_MAX = 100
@@ -63,12 +63,12 @@ def console(
     """
     with report_errors(as_json=False):
         check_packages("console", PACKAGES)
-        directory = existing(data)
+        place = existing(data)
         check_certificate(certificate, private_key)
         listener = listen(host, port)
         try:
             access = _access(
-                directory,
+                place,
                 host,
                 listener,
                 login=login,
@@ -77,13 +77,13 @@ def console(
                 over_tls=certificate is not None,
             )
             url = url_of(host, listener, over_tls=access.over_tls)
-            typer.echo(f"console of {directory.path}: {url}  (Ctrl-C ends it)")
-            _print_token(access, directory)
+            typer.echo(f"console of {place.path}: {url}  (Ctrl-C ends it)")
+            _print_token(access, place)
             if open_browser:
                 webbrowser.open(url)
             _serve(
-                directory,
-                app_path(directory, app, str(context.obj)),
+                place,
+                app_path(place, app, str(context.obj)),
                 access,
                 listener,
                 certificate,
@@ -94,7 +94,7 @@ def console(
 
 
 def _access(
-    directory: DataDirectory,
+    place: Place,
     host: str,
     listener: socket.socket,
     *,
@@ -111,7 +111,7 @@ def _access(
     own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), host]
     needs_token = login or new_token or not on_loopback
     return security.Access(
-        token=security.AccessToken(directory.path / TOKEN_FILE, renew=new_token)
+        token=security.AccessToken(place.path / TOKEN_FILE, renew=new_token)
         if needs_token
         else None,
         names=frozenset(name.lower() for name in ("localhost", *own, *names)),
@@ -121,10 +121,10 @@ def _access(
     )
 
 
-def _print_token(access: Access, directory: DataDirectory) -> None:
+def _print_token(access: Access, place: Place) -> None:
     if access.token is None:
         return
-    path = directory.path / TOKEN_FILE
+    path = place.path / TOKEN_FILE
     typer.echo(
         f"token: {access.token.text}  (printed only once; it is stored in {path})"
         if access.token.is_new
@@ -139,7 +139,7 @@ def _print_token(access: Access, directory: DataDirectory) -> None:
 
 
 def _serve(  # noqa: PLR0917
-    directory: DataDirectory,
+    place: Place,
     app: str,
     access: Access,
     listener: socket.socket,
@@ -151,8 +151,8 @@ def _serve(  # noqa: PLR0917
     from raytx.orchestrator.console.queries import Queries  # noqa: PLC0415
     from raytx.orchestrator.console.site import build_site  # noqa: PLC0415
 
-    agent = AgentClient(directory)
-    site = build_site(Queries(directory, app), agent, access)
+    agent = AgentClient(place)
+    site = build_site(Queries(place, app), agent, access)
     agent.start()
     try:
         run_server(

@@ -10,7 +10,8 @@ from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, complete_commands, print_result, report_errors
 from raytx.orchestrator.deploy.start_stop import bring_down, refuse_embedded
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
 
 if TYPE_CHECKING:
@@ -52,16 +53,12 @@ def down(
     Example: raytx down --drain --timeout 60
     """
     with report_errors(as_json=as_json):
-        directory = DataDirectory(data)
+        place = place_at(data)
         with output.progress_messages() as progress:
-            report = _drain(directory, timeout, progress) if drain else None
-            stopped = bring_down(directory, progress)
-    text = (
-        f"stopped the deployment on {directory.path}"
-        if stopped
-        else f"nothing runs on {directory.path}"
-    )
-    result: dict[str, Any] = {"data": str(directory.path), "stopped": stopped}
+            report = _drain(place, timeout, progress) if drain else None
+            stopped = bring_down(place, progress)
+    text = f"stopped the deployment on {place.path}" if stopped else f"nothing runs on {place.path}"
+    result: dict[str, Any] = {"data": str(place.path), "stopped": stopped}
     if report is not None:
         result["drain"] = _report_json(report)
         text = "\n".join([text, *_report_lines(report)])
@@ -69,18 +66,16 @@ def down(
     raise typer.Exit(EXIT_BAD if report is not None and not report.complete else 0)
 
 
-def _drain(
-    directory: DataDirectory, timeout_s: float, progress: Callable[[str], None]
-) -> DrainReport | None:
+def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> DrainReport | None:
     """Drain the deployment; None where nothing runs."""
-    record = directory.running()
+    record = place.running()
     if record is None:
         return None
-    refuse_embedded(directory, record)
+    refuse_embedded(place, record)
     from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
     from raytx.orchestrator.deploy.drain import drain  # noqa: PLC0415
 
-    deployment = attach(directory.path)
+    deployment = attach(place.path)
     try:
         return drain(deployment, timeout_s, progress)
     finally:

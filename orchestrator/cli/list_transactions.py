@@ -88,9 +88,9 @@ def list_transactions(
             older_than=older_than,
             limit=limit,
         )
-        directory = existing(data)
-        with closing(LogReader(directory.log_path)) as log:
-            query = correct_names(query, log, lambda: deployed_names(directory))
+        place = existing(data)
+        with closing(LogReader(place.read_log())) as log:
+            query = correct_names(query, log, lambda: deployed_names(place))
             found = log.find(
                 msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
             )

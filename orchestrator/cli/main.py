@@ -39,7 +39,7 @@ from raytx.orchestrator.cli.top import top
 from raytx.orchestrator.cli.watch import watch
 from raytx.orchestrator.core.settings import LogLevel, Settings, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import redact_user_lines
 from raytx.orchestrator.transaction_log.names import did_you_mean
 
@@ -120,19 +120,19 @@ def up(
     from raytx.orchestrator.deploy.start_stop import bring_up, forward_signals  # noqa: PLC0415
 
     with report_errors(as_json=as_json):
-        directory = DataDirectory(data)
-        app_was_chosen = app is not None or directory.record() is not None
+        place = place_at(data)
+        app_was_chosen = app is not None or place.record() is not None
         settings = parse_settings(
-            setting or [], directory.settings(), shards=shards, log_level=log_level
+            setting or [], place.settings(), shards=shards, log_level=log_level
         )
-        path = app_path(directory, app, str(context.obj))
-        code = "" if app else add_deployed_code(directory, path)
+        path = app_path(place, app, str(context.obj))
+        code = "" if app else add_deployed_code(place, path)
         if code:
-            print_note(f"{path} is not found here: running the copy in {directory.path}/code")
+            print_note(f"{path} is not found here: running the copy in {place.path}/code")
         began_s = time.monotonic()
         with output.progress_messages() as progress:
             record, keeper = bring_up(
-                directory,
+                place,
                 path,
                 settings,
                 code=code,
@@ -141,10 +141,10 @@ def up(
                 foreground=foreground,
                 progress=progress,
             )
-        result = output.deployment_json(record, str(directory.path)) | {
+        result = output.deployment_json(record, str(place.path)) | {
             "seconds": round(time.monotonic() - began_s, 2)
         }
-        print_result(result, output.deployment_text(record, str(directory.path)), as_json=as_json)
+        print_result(result, output.deployment_text(record, str(place.path)), as_json=as_json)
         if not app_was_chosen:
             print_note(
                 f"this is the example shop, {context.obj}; to deploy your own app, "
@@ -166,11 +166,9 @@ def audit(
     with report_errors(as_json=as_json):
         from raytx.orchestrator.admin.audit import audit as run_audit  # noqa: PLC0415
 
-        directory = existing(data)
+        place = existing(data)
         with output.progress_bar() as progress:
-            report = run_audit(
-                directory.path, import_app(directory, app, str(context.obj)), progress
-            )
+            report = run_audit(place.path, import_app(place, app, str(context.obj)), progress)
         print_result(report.to_json(), output.audit_text(report), as_json=as_json)
     raise typer.Exit(0 if report.ok else EXIT_BAD)
 

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import print_result, report_errors
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.telemetry.prometheus import (
     TARGETS,
@@ -90,9 +90,9 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
 
 def _scrape_own_head(data: Path) -> str:
     """Scrape the deployment's own Ray head; return "" where it has none."""
-    directory = DataDirectory(data)
-    urls = urls_of_targets(directory.path / TARGETS) if directory.running() is not None else []
-    return scrape(urls, directory.token_path.read_text().strip()) if urls else ""
+    place = place_at(data)
+    urls = urls_of_targets(place.path / TARGETS) if place.running() is not None else []
+    return scrape(urls, place.token_path.read_text().strip()) if urls else ""
 
 
 def _scrape_cluster(data: Path) -> str:

@@ -307,7 +307,7 @@ def acts(
     Example: raytx acts --limit 20
     """
     with report_errors(as_json=as_json):
-        with closing(LogReader(existing(data).log_path)) as log:
+        with closing(LogReader(existing(data).read_log())) as log:
             found = log.acts(transaction and log.identify(transaction, "ID"), limit)
         table = make_table("time", "who", "action", "on", "step", "reason")
         plain = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -9,11 +10,13 @@ from typing import Annotated, Any
 
 import typer
 
-from raytx.orchestrator.cli.output import Typed, print_note
+from raytx.orchestrator.cli.output import Typed, print_note, report_errors
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
 from raytx.orchestrator.transaction_log.typed_times import parse_age, parse_time, utc_remark
 
@@ -21,9 +24,26 @@ DATA_DEFAULT = Path("raytx-data")
 SECONDS_MAX = 86_400.0
 
 
+def parse_data(text: str | Path) -> Path:
+    """Read `--data`; a URL becomes its directory on this machine, which names the same place."""
+    if not is_url(text):
+        return Path(text)
+    url = str(text)
+    with report_errors(as_json="--json" in sys.argv):
+        is_typed = url != os.environ.get("RAYTX_DATA") or any(url in word for word in sys.argv)
+        if is_typed and has_password(url):
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT,
+                "--data: other users can read a password on a command line: put the URL into "
+                "RAYTX_DATA, or the password into PGPASSWORD or ~/.pgpass",
+            )
+        return place_at(url).path
+
+
 def _note_data(context: typer.Context, data: Path) -> Path:
-    source = context.get_parameter_source("data")
-    Typed.data = data if source is not None and source.name == "COMMANDLINE" else None
+    source, url = context.get_parameter_source("data"), find_url(data)
+    is_typed = source is not None and source.name == "COMMANDLINE"
+    Typed.data = (url.text if url else data) if is_typed else None
     return data
 
 
@@ -33,8 +53,9 @@ Data = Annotated[
         "--data",
         metavar="DIR",
         envvar="RAYTX_DATA",
-        help="Data directory of the deployment.",
+        help="Data directory of the deployment, or its postgresql:// URL.",
         callback=_note_data,
+        parser=parse_data,
     ),
 ]
 AppPath = Annotated[
@@ -97,38 +118,38 @@ OlderFilter = Annotated[
 ]
 
 
-def existing(data: Path) -> DataDirectory:
+def existing(data: Path) -> Place:
     """Return the data directory of a deployment that runs or ran.
 
     Raises:
         DefiniteError: E_DATA_DIR: no deployment ever ran there.
     """
-    directory = DataDirectory(data)
-    if not directory.log_path.parent.is_dir():
+    place = place_at(data)
+    if not place.exists():
         raise DefiniteError(
             ErrorCode.DATA_DIR,
-            f"{directory.path}: no deployment ever ran there; name its data directory with --data",
+            f"{place.data}: no deployment ever ran there; name its data directory with --data",
         )
-    return directory
+    return place
 
 
-def app_path(directory: DataDirectory, chosen: str | None, default: str) -> str:
+def app_path(place: Place, chosen: str | None, default: str) -> str:
     """Return the import path of the app: the chosen, else the last deployed, else the default."""
-    record = None if chosen or not directory.path.is_dir() else directory.record()
+    record = None if chosen or not place.path.is_dir() else place.record()
     return chosen or (record.app if record else default)
 
 
-def import_app(directory: DataDirectory, chosen: str | None, default: str) -> App:
+def import_app(place: Place, chosen: str | None, default: str) -> App:
     """Import the app that `app_path` names, with the module search path of the deployment.
 
     Raises:
         DefiniteError: E_CONFIG, naming what cannot be imported.
     """
-    record = directory.record()
+    record = place.record()
     if record is not None:
         sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
-    path = app_path(directory, chosen, default)
-    add_deployed_code(directory, path)
+    path = app_path(place, chosen, default)
+    add_deployed_code(place, path)
     return load_app(path)
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from raytx.orchestrator.admin.audit import AuditReport
-    from raytx.orchestrator.storage.data_directory import DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
 
 EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
 # A command in a text, unless it names a data directory or needs none
@@ -82,7 +82,7 @@ class Typed:
         data: the value of `--data`; None without it.
     """
 
-    data: Path | None = None
+    data: Path | str | None = None
 
 
 def complete_commands(text: str) -> str:

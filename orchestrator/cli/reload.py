@@ -5,7 +5,7 @@ from __future__ import annotations
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import print_result, report_errors
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 
 
 def reload(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
@@ -19,13 +19,13 @@ def reload(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
     with report_errors(as_json=as_json):
         from raytx.orchestrator.deploy.reload import reload_code  # noqa: PLC0415
 
-        directory = DataDirectory(data)
+        place = place_at(data)
         with output.progress_messages() as progress:
-            record = reload_code(directory, progress)
-        result = {"data": str(directory.path), "reloaded": record is not None}
+            record = reload_code(place, progress)
+        result = {"data": str(place.path), "reloaded": record is not None}
         text = (
-            f"the deployment on {directory.path} runs the new code"
+            f"the deployment on {place.path} runs the new code"
             if record
-            else f"the code has not changed; the deployment on {directory.path} was not restarted"
+            else f"the code has not changed; the deployment on {place.path} was not restarted"
         )
         print_result(result, text, as_json=as_json)

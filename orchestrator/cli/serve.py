@@ -22,7 +22,7 @@ from raytx.orchestrator.cli.web_server import (
 )
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 
 PORT_DEFAULT = 8400
 CONNECTIONS_MAX = 10_000
@@ -96,11 +96,11 @@ def serve(
         from raytx.orchestrator.client.client import connect  # noqa: PLC0415
         from raytx.orchestrator.serve.app import create_app  # noqa: PLC0415
 
-        directory = DataDirectory(data)
+        place = place_at(data)
         with (
             listener,
             connect(
-                directory.path, app=app_path(directory, app, str(context.obj)), address=address
+                place.path, app=app_path(place, app, str(context.obj)), address=address
             ) as client,
         ):
             api = create_app(
@@ -111,7 +111,7 @@ def serve(
                 webhook_secret=secret,
             )
             url = url_of(host, listener, over_tls=certificate is not None)
-            typer.echo(f"HTTP API of {directory.path}: {url}  (Ctrl-C ends it)")
+            typer.echo(f"HTTP API of {place.path}: {url}  (Ctrl-C ends it)")
             # What is loaded now stays: the collector need not look at it again
             gc.collect()
             gc.freeze()

@@ -34,9 +34,9 @@ def show(
         from raytx.orchestrator.admin.timeline import timeline  # noqa: PLC0415
         from raytx.orchestrator.admin.tracebacks import tracebacks_of  # noqa: PLC0415
 
-        directory = existing(data)
-        found = timeline(directory.path, import_app(directory, app, str(context.obj)), transaction)
-        failed = tracebacks_of(found, directory.path / "logs")
+        place = existing(data)
+        found = timeline(place.path, import_app(place, app, str(context.obj)), transaction)
+        failed = tracebacks_of(found, place.path / "logs")
         plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
         texts = [Text(f"\nstep {one.step}, attempt {one.attempt}:\n{one.text}") for one in failed]
         print_result(plain, Group(found.render(), *texts), as_json=as_json)

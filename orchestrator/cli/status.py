@@ -17,7 +17,7 @@ from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import complete_commands, print_result, report_errors
 from raytx.orchestrator.core.records import Pauses
 from raytx.orchestrator.deploy.code_copy import read_code
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -44,17 +44,17 @@ def status(
             actors = deployment.statuses(timeout)
         finally:
             deployment.stop()
-        directory = DataDirectory(data)
-        record = directory.record()
+        place = place_at(data)
+        record = place.record()
         assert record is not None
-        observed = observe(directory, record, actors)
-        with closing(LogReader(directory.log_path)) as log:
+        observed = observe(place, record, actors)
+        with closing(LogReader(place.read_log())) as log:
             pauses = log.pauses()
-        code = read_code(directory.path, record.code) if record.code else None
+        code = read_code(place.path, record.code) if record.code else None
         changed = code.changed() if code is not None else []
         advice = [*advise(observed), *code_advice(changed)]
         result: dict[str, Any] = {
-            "deployment": output.deployment_json(record, str(directory.path)),
+            "deployment": output.deployment_json(record, str(place.path)),
             "healthy": is_healthy(observed, advice),
             "open": observed.backlog.open,
             "paused": _pauses_json(pauses),
@@ -63,7 +63,7 @@ def status(
             "actors": actors,
         }
         text = Group(
-            output.deployment_text(record, str(directory.path)),
+            output.deployment_text(record, str(place.path)),
             "",
             output.actors_table(actors),
             "",

@@ -22,7 +22,7 @@ from raytx.orchestrator.cli.output import report_errors
 from raytx.orchestrator.cli.submit_file import Submission, read_submissions
 from raytx.orchestrator.cli.submit_report import Outcomes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -199,7 +199,7 @@ def _known_keys(client: "Client") -> Iterator[Callable[[str], bool]]:
 
         def is_known(key: str) -> bool:
             if not logs:
-                log = LogReader(DataDirectory(client.deployment.data_dir).log_path)
+                log = LogReader(place_at(client.deployment.data_dir).read_log())
                 logs.append(stack.enter_context(closing(log)))
             return logs[0].by_key(key) is not None
 

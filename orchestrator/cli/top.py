@@ -18,7 +18,7 @@ from raytx.orchestrator.cli.output import report_errors
 from raytx.orchestrator.cli.top_snapshot import frame
 from raytx.orchestrator.cli.top_view import view
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 if TYPE_CHECKING:
@@ -78,13 +78,13 @@ class StatusReader:
     """
 
     def __init__(self, data: Path, timeout_s: float) -> None:
-        self._directory, self._timeout_s = DataDirectory(data), timeout_s
+        self._place, self._timeout_s = place_at(data), timeout_s
         self._deployment = self._attach()
 
     @property
     def heading(self) -> str:
         """The title of the view."""
-        return f"raytx top  {self._directory.path}"
+        return f"raytx top  {self._place.path}"
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
         """Yield a frame and remarks to show above it, every so many seconds, endlessly."""
@@ -104,12 +104,12 @@ class StatusReader:
     def _attach(self) -> "Deployment":
         from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
-        return attach(self._directory.path)
+        return attach(self._place.path)
 
     def _read(self) -> tuple[Statuses, list[str]]:
         """Return every actor's status, with remarks; attach again if the deployment restarted."""
         try:
-            record = self._directory.record()
+            record = self._place.record()
             if record is not None and record.run != self._deployment.run:
                 self._deployment.stop()
                 self._deployment = self._attach()
@@ -118,5 +118,5 @@ class StatusReader:
             return [], [f"{error.code}: {error.message}"]
 
     def _paused(self) -> list[str]:
-        with closing(LogReader(self._directory.log_path)) as log:
+        with closing(LogReader(self._place.read_log())) as log:
             return [f"paused: {describe_pause(one)}" for one in log.pauses().paused]

@@ -78,12 +78,12 @@ def watch(
             until=until,
             older_than=older_than,
         )
-        directory = existing(data)
-        with closing(LogReader(directory.log_path)) as log:
-            query = correct_names(query, log, lambda: deployed_names(directory))
+        place = existing(data)
+        with closing(LogReader(place.read_log())) as log:
+            query = correct_names(query, log, lambda: deployed_names(place))
             transaction = transaction and log.identify(transaction, "ID")
         last: Change | None = None
-        with LogFollower(directory.log_path) as follower, contextlib.suppress(KeyboardInterrupt):
+        with LogFollower(place.read_log()) as follower, contextlib.suppress(KeyboardInterrupt):
             changes = (
                 follower.changes(query, limit_s)
                 if transaction is None

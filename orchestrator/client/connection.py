@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.settings import Settings
     from raytx.orchestrator.deploy.attachment import Deployment
     from raytx.orchestrator.rpc.transport import MakePort
-    from raytx.orchestrator.storage.data_directory import DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
 
 RETRY_S = 0.05
 WAITING_MAX = 100_000
@@ -93,7 +93,7 @@ def open_connection(deployment: Deployment) -> Connection:
         return await gateway.leave()
 
     gateway = GatewayTransport(
-        deployment.directory, deployment.record, began, ended, stays=deployment.used
+        deployment.place, deployment.record, began, ended, stays=deployment.used
     )
     make_port: MakePort = (
         SocketTransport(gateway) if deployment.settings.transport is Transport.DIRECT else gateway

@@ -6,10 +6,12 @@ import sys
 from pathlib import Path
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.url import is_url
 
 
 def named_directory(data: str | Path) -> Path:
-    """Return the absolute path of a data directory.
+    """Return the absolute path of a data directory, or of a URL's directory on this machine.
 
     A Ray worker runs where its cluster was started. There a relative path would name another, empty
     directory than the same path in the driver.
@@ -17,6 +19,8 @@ def named_directory(data: str | Path) -> Path:
     Raises:
         DefiniteError: E_DATA_DIR: the driver's directory is unknown here.
     """
+    if is_url(data):
+        return place_at(data).path
     path = Path(data).expanduser()
     if path.is_absolute() or not _is_ray_worker():
         return path.absolute()

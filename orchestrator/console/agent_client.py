@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raytx.orchestrator.console.channel import Channel
 from raytx.orchestrator.console.recent_metrics import MetricsWindow, RecentMetrics, Sample
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.storage.place import Place
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
 
 # Between looks at the data directory
 POLL_S = 0.5
@@ -57,15 +58,15 @@ class AgentClient:
     """Follows the deployment of a data directory; thread-safe, and only `request` waits.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         command: starts the agent; gets the directory and the number of its socket as arguments.
 
     Attributes:
         metrics: of the last minutes.
     """
 
-    def __init__(self, directory: DataDirectory, command: Sequence[str] = AGENT_COMMAND) -> None:
-        self._directory, self._command, self.metrics = directory, command, RecentMetrics()
+    def __init__(self, place: Place, command: Sequence[str] = AGENT_COMMAND) -> None:
+        self._place, self._command, self.metrics = place, command, RecentMetrics()
         self._status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), "")
         self._waiting: dict[int, Future[Any]] = {}
         self._numbers = itertools.count(1)
@@ -143,7 +144,7 @@ class AgentClient:
     def _poll(self) -> None:
         while not self._closing.wait(POLL_S):
             try:
-                record = self._directory.running()
+                record = self._place.running()
             except DefiniteError as error:
                 self._end_agent()
                 self._set_status(ConnectionState.LOST, error.message)
@@ -154,7 +155,7 @@ class AgentClient:
         if record is None:
             self._end_agent()
             self._failures = 0
-            self._set_status(ConnectionState.DOWN, f"no deployment runs on {self._directory.path}")
+            self._set_status(ConnectionState.DOWN, f"no deployment runs on {self._place.path}")
         elif record.state != "serving":
             self._end_agent()
             self._set_status(ConnectionState.STARTING, "the deployment is starting")
@@ -177,7 +178,7 @@ class AgentClient:
         own, agents = socket.socketpair()
         with agents:
             self._process = subprocess.Popen(  # noqa: S603 - a program of raytx
-                [*self._command, str(self._directory.path), str(agents.fileno())],
+                [*self._command, str(self._place.path), str(agents.fileno())],
                 pass_fds=[agents.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

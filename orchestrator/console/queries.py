@@ -16,6 +16,7 @@ from raytx.orchestrator.admin.tracebacks import tracebacks_of
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -28,8 +29,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.admin.tracebacks import Traceback
     from raytx.orchestrator.core.records import Pause
     from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.storage.data_directory import DataDirectory
-    from raytx.orchestrator.transaction_log.operator_acts import StoredAct
+    from raytx.orchestrator.storage.log_rows import StoredAct
 
 PARKED_MAX = 200
 
@@ -78,12 +78,12 @@ class Queries:
     """Reads transaction log and ledgers; every method sees a consistent snapshot.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         app_path: import path of its app.
     """
 
-    def __init__(self, directory: DataDirectory, app_path: str) -> None:
-        self.directory, self._app_path, self._app_run = directory, app_path, ""
+    def __init__(self, place: Place, app_path: str) -> None:
+        self.place, self._app_path, self._app_run = place, app_path, ""
 
     @cached_property
     def app(self) -> App:
@@ -92,17 +92,17 @@ class Queries:
         Raises:
             DefiniteError: E_CONFIG: the app cannot be imported.
         """
-        record = self.directory.record()
+        record = self.place.record()
         if record is not None:
             sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
             self._app_run = record.run
-            add_deployed_code(self.directory, self._app_path)
+            add_deployed_code(self.place, self._app_path)
         return load_app(self._app_path)
 
     @property
     def is_app_outdated(self) -> bool:
         """Whether the deployment was restarted since this process imported the app."""
-        record = self.directory.record() if self._app_run else None
+        record = self.place.record() if self._app_run else None
         return record is not None and record.run != self._app_run
 
     def deployed(self) -> Deployed:
@@ -110,7 +110,7 @@ class Queries:
         try:
             app = self.app
         except DefiniteError:
-            record = self.directory.record()
+            record = self.place.record()
             return Deployed({}, record.services if record else [])
         sagas: dict[str, list[int]] = {}
         for saga in app.sagas:
@@ -126,7 +126,7 @@ class Queries:
         Raises:
             DefiniteError: E_INVALID_INPUT, E_STORE_REFUSED.
         """
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return [_redacted(one) for one in log.find(query)]
 
     def failures(self, limit: int) -> list[TransactionSummary]:
@@ -141,7 +141,7 @@ class Queries:
 
     def search(self, text: str) -> list[str]:
         """Ids of the transactions with an id, its beginning, or a key; the newest first."""
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return log.named(text)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
@@ -150,7 +150,7 @@ class Queries:
         Raises:
             DefiniteError: E_INVALID_INPUT: there is no such saga or service.
         """
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return correct_names(
                 query,
                 log,
@@ -159,7 +159,7 @@ class Queries:
 
     def unknown_code_hint(self, code: str) -> str:
         """If no transaction has a code: which codes there are; otherwise ""."""
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return unknown_code_hint(code, log)
 
     def timeline(self, transaction: str) -> Timeline:
@@ -168,11 +168,11 @@ class Queries:
         Raises:
             DefiniteError: E_INVALID_INPUT, E_UNKNOWN, E_STORE_REFUSED.
         """
-        return timeline(self.directory.path, self.app, transaction)
+        return timeline(self.place.path, self.app, transaction)
 
     def tracebacks(self, found: Timeline) -> list[Traceback]:
         """The last traceback of every step that raised, unless the transaction has committed."""
-        return tracebacks_of(found, self.directory.path / "logs")
+        return tracebacks_of(found, self.place.path / "logs")
 
     def parked(self) -> tuple[list[ParkedStep], bool]:
         """The parked steps of the newest transactions, and whether there are more."""
@@ -195,17 +195,17 @@ class Queries:
 
     def operator_actions(self, limit: int) -> list[StoredAct]:
         """What operators did, the newest first."""
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return log.acts(limit=limit)
 
     def pauses(self) -> list[Pause]:
         """What is paused, by whom and why."""
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return log.pauses().paused
 
     def briefs(self, transactions: Sequence[str]) -> dict[str, Brief]:
         """These transactions by id, without those that the log does not have."""
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             found = log.load([], transactions)
         return {
             one.begun.transaction: Brief(
@@ -221,7 +221,7 @@ class Queries:
 
     def log_facts(self) -> LogFacts:
         """Totals of the transaction log; cheap however long it is."""
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return LogFacts(log.last_record, log.open_count(), log.watermark_ms, log.epochs())
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
@@ -230,12 +230,12 @@ class Queries:
         Args:
             actors: their statuses; none if they cannot be asked.
         """
-        record = self.directory.record()
+        record = self.place.record()
         if record is not None:
-            return observe(self.directory, record, actors)
+            return observe(self.place, record, actors)
         # Files that no deployment has served yet
         now_ms = time.time_ns() // 1_000_000
-        with closing(LogReader(self.directory.log_path)) as log:
+        with closing(LogReader(self.place.read_log())) as log:
             return Observed(actors=actors, backlog=log.backlog(now_ms), now_ms=now_ms)
 
 

@@ -39,7 +39,8 @@ def ownership_of(
         epoch: the epoch under which it holds the partition.
     """
     owning_shard, owning_epoch, owning_incarnation = owner
-    if owning_shard != shard:
+    # After a failover of the database nobody owns it, and this shard's successor has to take it
+    if owning_shard != shard and owning_incarnation:
         return Ownership.MOVED
     if owning_incarnation != incarnation or owning_epoch != epoch:
         return Ownership.STALE

@@ -26,7 +26,8 @@ from raytx.orchestrator.rpc.framing import encode
 from raytx.orchestrator.rpc.gateway import Call
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.runtime.app import App, load_app, same_app
-from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_alive
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class Deployment:
             only looks.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         record: the content of its `deployment.json`.
         app: the app that runs.
         owned: see above.
@@ -76,15 +77,15 @@ class Deployment:
 
     def __init__(
         self,
-        directory: DataDirectory,
+        place: Place,
         record: DeploymentRecord,
         app: App,
         *,
         owned: bool = False,
         used: bool = False,
     ) -> None:
-        self.data_dir, self.app, self.app_path, self.owned = directory.path, app, record.app, owned
-        self.directory, self.used = directory, used or owned
+        self.data_dir, self.app, self.app_path, self.owned = place.path, app, record.app, owned
+        self.place, self.used = place, used or owned
         self._joined = False
         self.update(record)
 
@@ -102,7 +103,7 @@ class Deployment:
 
     def for_child_process(self) -> Deployment:
         """Return the same deployment for a process that was forked from this one."""
-        return Deployment(self.directory, self.record, self.app, used=self.used)
+        return Deployment(self.place, self.record, self.app, used=self.used)
 
     @property
     def actor_names(self) -> list[str]:
@@ -155,7 +156,7 @@ class Deployment:
 
     def serves(self) -> bool:
         """Return whether the run that this object knows still serves: it has not restarted."""
-        record = self.directory.running()
+        record = self.place.running()
         return record is not None and (record.state, record.run) == ("serving", self.run)
 
     def wait_for_end(self) -> None:
@@ -188,7 +189,7 @@ class Deployment:
             leave()
 
     def _ask(self, requests: Sequence[tuple[str, Payload]], timeout_s: float) -> list[bytes | None]:
-        current = self.directory.running()
+        current = self.place.running()
         if current is not None and current.gateway is not None and current != self.record:
             self.update(current)
         if self.record.gateway is None:
@@ -205,7 +206,7 @@ def attach(data_dir: Path | str) -> Deployment:
         DefiniteError: E_DATA_DIR; E_CONFIG: another version runs there.
         IndefiniteError: E_UNREACHABLE: nothing runs there.
     """
-    return _attach(DataDirectory(data_dir), used=False)
+    return _attach(place_at(data_dir), used=False)
 
 
 def attach_or_start(
@@ -231,18 +232,18 @@ def attach_or_start(
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
         IndefiniteError: E_UNREACHABLE.
     """
-    directory, refused = DataDirectory(data_dir), 0
+    place, refused = place_at(data_dir), 0
     while True:
         try:
-            return _find(directory, app_path) or _start(directory, app_path, app, settings, address)
+            return _find(place, app_path) or _start(place, app_path, app, settings, address)
         except DefiniteError as error:
             refused += 1
             if error.code != ErrorCode.DATA_DIR_IN_USE or refused == ATTEMPTS_MAX:
                 raise
-        _wait_while_taken(directory)
+        _wait_while_taken(place)
 
 
-def wait_for_deployment(directory: DataDirectory) -> DeploymentRecord:
+def wait_for_deployment(place: Place) -> DeploymentRecord:
     """Return the record of what runs on a data directory, once it serves.
 
     Raises:
@@ -250,17 +251,16 @@ def wait_for_deployment(directory: DataDirectory) -> DeploymentRecord:
     """
     until_s = time.monotonic() + START_S_MAX
     while True:
-        record = directory.running()
+        record = place.running()
         if record is None:
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE,
-                f"no deployment runs on {directory.path}: start one (`raytx up`)",
+                ErrorCode.UNREACHABLE, f"no deployment runs on {place.path}: start one (`raytx up`)"
             )
         if record.state == "serving":
             return record
         if time.monotonic() > until_s:
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"the deployment on {directory.path} is still starting"
+                ErrorCode.UNREACHABLE, f"the deployment on {place.path} is still starting"
             )
         time.sleep(POLL_S)
 
@@ -296,66 +296,66 @@ def unreachable(name: str, why: str) -> dict[str, Any]:
     }
 
 
-def _attach(directory: DataDirectory, *, used: bool) -> Deployment:
-    record = wait_for_deployment(directory)
+def _attach(place: Place, *, used: bool) -> Deployment:
+    record = wait_for_deployment(place)
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"another version of raytx runs on {directory.path} (protocol {record.protocol}, this "
+            f"another version of raytx runs on {place.path} (protocol {record.protocol}, this "
             f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
             "this one (`raytx down`, `raytx up`)",
         )
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
-    add_deployed_code(directory, record.app)
-    return Deployment(directory, record, load_app(record.app), used=used)
+    add_deployed_code(place, record.app)
+    return Deployment(place, record, load_app(record.app), used=used)
 
 
-def _find(directory: DataDirectory, app_path: str | None) -> Deployment | None:
-    record = directory.running()
+def _find(place: Place, app_path: str | None) -> Deployment | None:
+    record = place.running()
     if record is None:
         return None
     if app_path is not None and not same_app(app_path, record.app):
         raise DefiniteError(
-            ErrorCode.CONFIG, f"app: {record.app!r} runs on {directory.path}, not {app_path!r}"
+            ErrorCode.CONFIG, f"app: {record.app!r} runs on {place.path}, not {app_path!r}"
         )
     try:
-        return _attach(directory, used=True)
+        return _attach(place, used=True)
     except IndefiniteError:
-        if directory.running() is not None:
+        if place.running() is not None:
             raise
         # The deployment has just ended
         return None
 
 
 def _start(
-    directory: DataDirectory,
+    place: Place,
     app_path: str | None,
     app: App | None,
     settings: Settings | None,
     address: str | None,
 ) -> Deployment:
-    last = directory.record()
+    last = place.record()
     app_path = app_path or (last.app if last else None)
     if app_path is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"app: nothing ever ran on {directory.path}: give the app as package.module:attribute",
+            f"app: nothing ever ran on {place.path}: give the app as package.module:attribute",
         )
-    code = "" if app else add_deployed_code(directory, app_path)
+    code = "" if app else add_deployed_code(place, app_path)
     app = app or import_app(app_path, import_path())
-    settings = settings or make_settings(**directory.settings())
+    settings = settings or make_settings(**place.settings())
     record, supervisor = bring_up(
-        directory, app_path, settings, address=address, dashboard=False, embedded=True, code=code
+        place, app_path, settings, address=address, dashboard=False, embedded=True, code=code
     )
     # Otherwise the process stays a zombie when it has ended
     threading.Thread(target=supervisor.wait, name="raytx-supervisor", daemon=True).start()
-    return Deployment(directory, record, app, owned=True)
+    return Deployment(place, record, app, owned=True)
 
 
-def _wait_while_taken(directory: DataDirectory) -> None:
+def _wait_while_taken(place: Place) -> None:
     """Wait until the process that holds the lock has a deployment, or has ended."""
     until_s = time.monotonic() + START_S_MAX
-    while directory.is_taken() and directory.running() is None and time.monotonic() < until_s:
+    while place.is_taken() and place.running() is None and time.monotonic() < until_s:
         time.sleep(POLL_S)
 
 

@@ -27,12 +27,12 @@ import msgspec
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.import_path import CODE_MANIFEST, CODE_PATH, code_path, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.storage.place import Place
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from types import ModuleType
 
-    from raytx.orchestrator.storage.data_directory import DataDirectory
 
 # Size of one copy; code is copied first, then the smallest data files
 BYTES_MAX = 64 << 20
@@ -111,7 +111,7 @@ def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
     return [str(data_dir / FOLDER / code.digest / entry) for entry in code.entries]
 
 
-def add_deployed_code(directory: DataDirectory, app_path: str) -> str:
+def add_deployed_code(directory: Place, app_path: str) -> str:
     """Let this process import an app from the copy in a data directory, if it finds no other one.
 
     That is so where the directory was restored on another machine.

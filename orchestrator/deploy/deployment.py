@@ -52,20 +52,20 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.input_fields import fields_of
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
-from raytx.orchestrator.storage.data_directory import (
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
-    DataDirectory,
     DeploymentRecord,
     DirectoryLock,
+    Place,
     starting_again,
     stopped,
 )
 from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.storage.sqlite.file_system import check_directory, check_nodes
+from raytx.orchestrator.storage.sqlite.file_system import check_nodes
 from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
-from raytx.orchestrator.transaction_log.store import create_log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -117,15 +117,15 @@ class HostedDeployment:
     """
 
     def __init__(
-        self, directory: DataDirectory, record: DeploymentRecord, app: App, lock: DirectoryLock
+        self, place: Place, record: DeploymentRecord, app: App, lock: DirectoryLock
     ) -> None:
         self.record, self.app, self.settings = record, app, Settings.model_validate(record.settings)
-        self._directory = directory
+        self._place = place
         self._lock: DirectoryLock | None = lock
         self._gateway: Gateway | None = None
 
     def __repr__(self) -> str:
-        data = str(self._directory.path)
+        data = str(self._place.path)
         return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
 
     def serve(self, unused: Callable[[], None] | None = None) -> None:
@@ -169,9 +169,7 @@ class HostedDeployment:
                 self._gateway.close()
             _kill(self.record.namespace, actor_names(self.record))
             leave()
-            self._directory.write_record(
-                starting_again(self.record) if again else stopped(self.record)
-            )
+            self._place.write_record(starting_again(self.record) if again else stopped(self.record))
         finally:
             lock.release()
 
@@ -197,13 +195,13 @@ class HostedDeployment:
         """End an own head that lost a server; this process must execute itself again after that."""
         atexit.unregister(self.stop)
         abandon()
-        self._directory.write_record(starting_again(self.record))
+        self._place.write_record(starting_again(self.record))
         if self._lock is not None:
             self._lock.release()
 
     def _write(self, **changes: Any) -> None:
         self.record = _changed(self.record, **changes)
-        self._directory.write_record(self.record)
+        self._place.write_record(self.record)
 
 
 def start_deployment(
@@ -238,33 +236,32 @@ def start_deployment(
             running.
         IndefiniteError: E_UNREACHABLE: Ray or an actor did not start; nothing is left running.
     """
-    directory = DataDirectory(data_dir)
+    place = place_at(data_dir)
     app = import_app(app_path, import_path())
     for service in app.services:
         service.check_settings()
     check_faults(settings.faults if settings else (), app)
-    warnings = check_directory(directory.path, is_new=directory.manifest() is None)
-    directory.prepare()
+    warnings = place.check_location()
+    place.prepare()
     with contextlib.ExitStack() as undo:
         if lock is None:
-            lock = directory.lock()
+            lock = place.lock()
             undo.callback(lock.release)
-        last = clean_up(directory)
-        manifest = directory.create_databases(app.services, create_log, progress)
-        settings = settings or make_settings(**directory.settings())
+        last = clean_up(place)
+        manifest = place.create_stores(app.by_service, progress)
+        settings = settings or make_settings(**place.settings())
         check_tracing(settings.tracing)
         record = _new_record(manifest.log, app, app_path, settings, supervision)
-        directory.write_record(record)
-        undo.callback(directory.write_record, stopped(record))
+        place.begin_run(record.run)
+        place.write_record(record)
+        undo.callback(place.write_record, stopped(record))
         progress("starting Ray" if address is None else f"joining Ray at {address}")
         head = (
-            join(address, None)
-            if address
-            else _open_head(directory, record, app, dashboard=dashboard)
+            join(address, None) if address else _open_head(place, record, app, dashboard=dashboard)
         )
         undo.callback(leave)
-        _check_store_nodes(directory.path, settings, head)
-        directory.write_record(
+        _check_store_nodes(place.path, settings, head)
+        place.write_record(
             record := _on_head(
                 record, head, [*warnings, *(supervision.code.warnings if supervision.code else [])]
             )
@@ -272,8 +269,8 @@ def start_deployment(
         if last is not None and not last.own_head:
             _kill(last.namespace, actor_names(last))
         undo.callback(_kill, record.namespace, actor_names(record))
-        deployment = HostedDeployment(directory, record, app, lock)
-        _launch(deployment, directory.path, head, progress)
+        deployment = HostedDeployment(place, record, app, lock)
+        _launch(deployment, place.data, head, progress)
         keep_warm_workers()
         deployment.serve(supervision.unused)
         undo.pop_all()
@@ -311,11 +308,9 @@ def remove_actors(record: DeploymentRecord) -> None:
     leave()
 
 
-def _open_head(
-    directory: DataDirectory, record: DeploymentRecord, app: App, *, dashboard: bool
-) -> Head:
+def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: bool) -> Head:
     return open_head(
-        directory.token_path,
+        place.token_path,
         [*code_path(), *record.app_path],
         dashboard=dashboard,
         preload=_modules(app, record.app),
@@ -410,7 +405,7 @@ def _launches(deployment: HostedDeployment, data_dir: str) -> list[_Launch]:
 
 
 def _launch(
-    deployment: HostedDeployment, data_dir: Path, head: Head, progress: Callable[[str], None]
+    deployment: HostedDeployment, data: str, head: Head, progress: Callable[[str], None]
 ) -> None:
     """Create all actors at once, then wait for all together."""
     options: dict[str, Any] = {
@@ -433,7 +428,7 @@ def _launch(
         launch.name: ray.remote(launch.actor_class)
         .options(name=launch.name, **options, **_placement(launch, deployment.settings, head))
         .remote(launch.spec)
-        for launch in _launches(deployment, str(data_dir))
+        for launch in _launches(deployment, data)
     }
     progress(f"starting {len(handles)} actors")
     _await_serving(handles, progress)

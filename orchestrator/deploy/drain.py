@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from raytx.orchestrator.rpc.transport import shard_actor
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.queries import LEFT_MAX, TransactionQuery, how_many
 from raytx.orchestrator.transaction_log.reader import LogReader
 
@@ -78,11 +78,11 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
     began_s = time.monotonic()
     # Never set: there is no event when another program's transaction ends
     pause = threading.Event()
-    log_path = DataDirectory(deployment.data_dir).log_path
+    place = place_at(deployment.data_dir)
     reported = -1
     while True:
         held = _renew_leases(deployment, LEASE_MS)
-        with closing(LogReader(log_path)) as log:
+        with closing(LogReader(place.read_log())) as log:
             left = log.find(TransactionQuery(state="open", parked=False, limit=LEFT_MAX))
             parked = log.find(TransactionQuery(state="open", parked=True, limit=LEFT_MAX))
             # If the numbers differ, a transaction is on its way into the log or out of it

@@ -30,13 +30,13 @@ from raytx.orchestrator.rpc.framing import (
 from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, Call
 from raytx.orchestrator.rpc.server import is_same_user
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, call_until_answered
-from raytx.orchestrator.storage.data_directory import Address
+from raytx.orchestrator.storage.place import Address, Place
 from raytx.orchestrator.storage.processes import is_alive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
 
 # Between attempts to reconnect to an embedded deployment that restarts
 REJOIN_S = 0.2
@@ -53,7 +53,7 @@ class GatewayTransport:
     It is opened again whenever it is needed.
 
     Args:
-        directory: the data directory, whose deployment may stop and start again.
+        place: the data directory, whose deployment may stop and start again.
         record: of what runs there now.
         began: called with the new record after a connection to another run than before.
         ended: called with the reason when the deployment will not return by itself.
@@ -62,14 +62,14 @@ class GatewayTransport:
 
     def __init__(
         self,
-        directory: DataDirectory,
+        place: Place,
         record: DeploymentRecord,
         began: Callable[[DeploymentRecord], None],
         ended: Callable[[str], None],
         *,
         stays: bool,
     ) -> None:
-        self._directory, self._record, self._began, self._ended = directory, record, began, ended
+        self._place, self._record, self._began, self._ended = place, record, began, ended
         self._stays = stays
         self._session: Session | None = None
         self._connecting: asyncio.Task[Session] | None = None
@@ -136,7 +136,7 @@ class GatewayTransport:
                     await self._register(session)
         except (OSError, TimeoutError) as error:
             raise _unreachable(
-                f"the deployment on {self._directory.path} does not answer ({error})"
+                f"the deployment on {self._place.path} does not answer ({error})"
             ) from None
         restarted = record.run != self._record.run
         self._record, self._session, self._absent_since_s = record, session, 0.0
@@ -155,7 +155,7 @@ class GatewayTransport:
         await asyncio.sleep(0)
         if self._presence.done():
             session.end()
-            raise _unreachable(f"the deployment on {self._directory.path} is about to end")
+            raise _unreachable(f"the deployment on {self._place.path} is about to end")
 
     def _running(self) -> DeploymentRecord:
         """Return the record of the deployment that serves.
@@ -164,22 +164,20 @@ class GatewayTransport:
             IndefiniteError: E_UNREACHABLE: none does.
         """
         try:
-            record = self._directory.running()
+            record = self._place.running()
         except RaytxError as error:
             raise _unreachable(error.message) from None
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
-            raise _unreachable(f"no deployment serves on {self._directory.path}")
+            raise _unreachable(f"no deployment serves on {self._place.path}")
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
-            text = (
-                f"another version of raytx runs on {self._directory.path} now: restart this program"
-            )
+            text = f"another version of raytx runs on {self._place.path} now: restart this program"
             self._ended(text)
             raise _unreachable(text)
         return record
 
     def _note_absence(self, *, restarts: bool) -> None:
-        path, now_s = self._directory.path, time.monotonic()
+        path, now_s = self._place.path, time.monotonic()
         if not self._record.keeper and not is_alive(self._record.owner):
             self._ended(
                 f"the deployment on {path} has ended "

@@ -12,18 +12,18 @@ import psutil
 
 from raytx.orchestrator.deploy.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import stopped
+from raytx.orchestrator.storage.place import Place, stopped
 from raytx.orchestrator.storage.processes import end_all, identify, this_process
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
     from raytx.orchestrator.storage.processes import ProcessId
 
 # Ray's log of a driver: connected, but not started by the head
 _DRIVER_LOG = "python-core-driver-"
 
 
-def clean_up(directory: DataDirectory) -> DeploymentRecord | None:
+def clean_up(directory: Place) -> DeploymentRecord | None:
     """End the processes of a killed deployment, since they hold the databases.
 
     The caller holds the directory's lock.

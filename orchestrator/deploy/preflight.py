@@ -12,7 +12,6 @@ import importlib
 import os
 import resource
 import socket
-import sqlite3
 import stat
 import sys
 import tempfile
@@ -26,6 +25,7 @@ from typing import NamedTuple
 import psutil
 
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
 from raytx.orchestrator.storage.sqlite.file_system import (
     REMEDY,
     danger_of,
@@ -482,7 +482,7 @@ class Machine:
 
     def sqlite(self) -> tuple[int, ...]:
         """Return the version of the SQLite library."""
-        return sqlite3.sqlite_version_info
+        return SQLITE_VERSION
 
     @property
     def place(self) -> Path:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from raytx.orchestrator.deploy.attachment import wait_for_deployment
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.processes import is_alive
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+    from raytx.orchestrator.storage.place import DeploymentRecord
     from raytx.orchestrator.transaction_log.queries import TransactionSummary
 
 RELOAD_SIGNAL = signal.SIGUSR1
@@ -36,12 +37,12 @@ _POLL_S = 0.05
 
 
 def reload_code(
-    directory: DataDirectory, progress: Callable[[str], None] = lambda _: None
+    place: Place, progress: Callable[[str], None] = lambda _: None
 ) -> DeploymentRecord | None:
     """Have the deployment on a data directory run the app's code as it is now.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         progress: called with what is being done.
 
     Returns:
@@ -52,24 +53,24 @@ def reload_code(
             touched; or the new code did not start, and the old one runs again.
         IndefiniteError: E_UNREACHABLE: nothing runs there, or the deployment did not start again.
     """
-    record = wait_for_deployment(directory)
-    before = read_code(directory.path, record.code)
+    record = wait_for_deployment(place)
+    before = read_code(place.path, record.code)
     if before is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"the deployment on {directory.path} has no copy of its code: use `raytx down` and "
+            f"the deployment on {place.path} has no copy of its code: use `raytx down` and "
             "`raytx up` instead",
         )
     progress("copying the app's code")
-    with closing(CodeCopier(directory.path, record.app, record.app_path)) as copying:
+    with closing(CodeCopier(place.path, record.app, record.app_path)) as copying:
         wanted = copying.wait()
     if wanted.digest == record.code:
         return None
-    check_open(directory, before, wanted)
+    check_open(place, before, wanted)
     progress("starting everything again with the new code")
-    _request(directory.path, wanted)
+    _request(place.path, wanted)
     os.kill(record.owner.pid, RELOAD_SIGNAL)
-    found = _wait(directory, record)
+    found = _wait(place, record)
     if found.code != wanted.digest:
         raise DefiniteError(
             ErrorCode.CONFIG,
@@ -94,13 +95,13 @@ def wanted_code(data_dir: Path) -> DeployedCode:
     return code
 
 
-def check_open(directory: DataDirectory, before: DeployedCode, wanted: DeployedCode) -> None:
+def check_open(place: Place, before: DeployedCode, wanted: DeployedCode) -> None:
     """Refuse code that lacks what open transactions need.
 
     Raises:
         DefiniteError: E_CONFIG, naming a version of a saga, or a step with its operation.
     """
-    with closing(LogReader(directory.log_path)) as log:
+    with closing(LogReader(place.read_log())) as log:
         for one in _open(log):
             if missing := _missing(before, wanted, one.saga, one.version):
                 raise DefiniteError(
@@ -146,15 +147,15 @@ def _request(data_dir: Path, wanted: DeployedCode) -> None:
     draft.replace(path)
 
 
-def _wait(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRecord:
+def _wait(place: Place, before: DeploymentRecord) -> DeploymentRecord:
     until_s = time.monotonic() + RELOAD_S_MAX
     while time.monotonic() < until_s and is_alive(before.owner):
-        record = directory.running()
+        record = place.running()
         if record is not None and record.state == "serving" and record.run != before.run:
             return record
         time.sleep(_POLL_S)
     raise IndefiniteError(
         ErrorCode.UNREACHABLE,
-        f"the deployment on {directory.path} did not start again: see {directory.path}/logs, then "
+        f"the deployment on {place.path} did not start again: see {place.path}/logs, then "
         "`raytx down` and `raytx up`",
     )

@@ -20,7 +20,7 @@ from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.import_path import import_path
-from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ Supervisor = subprocess.Popen[bytes]
 
 
 def bring_up(
-    directory: DataDirectory,
+    place: Place,
     app_path: str,
     settings: Settings,
     *,
@@ -55,7 +55,7 @@ def bring_up(
     The supervisor outlives this process unless `foreground` is set.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         app_path: import path of the app.
         settings: of the deployment.
         address: of a Ray cluster to join; None for a head of its own.
@@ -71,13 +71,13 @@ def bring_up(
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing runs.
         IndefiniteError: E_UNREACHABLE: the deployment did not start.
     """
-    directory.prepare()
+    place.prepare()
     command = [
         sys.executable,
         "-m",
         "raytx.orchestrator.deploy.supervisor",
         "--data",
-        str(directory.path),
+        str(place.path),
         "--app",
         app_path,
         "--settings",
@@ -90,7 +90,7 @@ def bring_up(
     reading, writing = os.pipe()
     try:
         supervisor = _start(
-            [*command, "--report-fd", str(writing)], directory, writing, foreground=foreground
+            [*command, "--report-fd", str(writing)], place, writing, foreground=foreground
         )
     except BaseException:
         os.close(reading)
@@ -98,23 +98,23 @@ def bring_up(
     finally:
         os.close(writing)
     try:
-        _await_serving(reading, supervisor, directory, progress, foreground=foreground)
+        _await_serving(reading, supervisor, place, progress, foreground=foreground)
     except BaseException:
         _give_up(supervisor)
         raise
-    record = directory.running()
+    record = place.running()
     if record is None:
         raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"the deployment on {directory.path} ended as soon as it served"
+            ErrorCode.UNREACHABLE, f"the deployment on {place.path} ended as soon as it served"
         )
     return record, supervisor
 
 
-def bring_down(directory: DataDirectory, progress: Callable[[str], None] = lambda _: None) -> bool:
+def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
     """End the deployment of a data directory, and what a killed one left behind.
 
     Args:
-        directory: the data directory.
+        place: of the deployment.
         progress: called with what is being done.
 
     Returns:
@@ -126,14 +126,14 @@ def bring_down(directory: DataDirectory, progress: Callable[[str], None] = lambd
         IndefiniteError: E_UNREACHABLE: the Ray cluster that a killed supervisor had joined does not
             answer.
     """
-    record = directory.running()
+    record = place.running()
     if record is not None:
-        _end_supervisor(directory, record, progress)
-    if not directory.path.is_dir():
+        _end_supervisor(place, record, progress)
+    if not place.path.is_dir():
         return False
-    lock = directory.lock()
+    lock = place.lock()
     try:
-        left = clean_up(directory)
+        left = clean_up(place)
         if left is not None and not left.own_head and left.address:
             from raytx.orchestrator.deploy.deployment import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 
@@ -143,7 +143,7 @@ def bring_down(directory: DataDirectory, progress: Callable[[str], None] = lambd
     return record is not None or left is not None
 
 
-def refuse_embedded(directory: DataDirectory, record: DeploymentRecord) -> None:
+def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     """Refuse to stop a deployment that ends with the programs that use it.
 
     Raises:
@@ -157,7 +157,7 @@ def refuse_embedded(directory: DataDirectory, record: DeploymentRecord) -> None:
     pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else "unknown"
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
-        f"the deployment on {directory.path} was started by a program, and ends with the last one "
+        f"the deployment on {place.path} was started by a program, and ends with the last one "
         f"that uses it: end these programs (pid {pids})",
     )
 
@@ -174,9 +174,7 @@ def _signal(supervisor: Supervisor) -> None:
         supervisor.send_signal(signal.SIGTERM)
 
 
-def _start(
-    command: list[str], directory: DataDirectory, writing: int, *, foreground: bool
-) -> Supervisor:
+def _start(command: list[str], place: Place, writing: int, *, foreground: bool) -> Supervisor:
     entries = [*import_path(), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     environment = supervisor_environment(os.environ, own_head="--address" not in command) | {
         "PYTHONPATH": os.pathsep.join(dict.fromkeys(entry for entry in entries if entry))
@@ -185,9 +183,7 @@ def _start(
         return subprocess.Popen(  # noqa: S603
             command, env=environment, pass_fds=(writing,), stdin=subprocess.DEVNULL
         )
-    log = os.open(
-        _log_path(directory), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600
-    )
+    log = os.open(_log_path(place), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         return subprocess.Popen(  # noqa: S603 - this interpreter, this package
             command,
@@ -202,8 +198,8 @@ def _start(
         os.close(log)
 
 
-def _log_path(directory: DataDirectory) -> Path:
-    path = directory.path / "logs" / "keeper.log"
+def _log_path(place: Place) -> Path:
+    path = place.path / "logs" / "keeper.log"
     path.parent.mkdir(mode=0o700, exist_ok=True)
     if path.is_file() and path.stat().st_size > LOG_BYTES_MAX:
         path.replace(path.with_suffix(".log.1"))
@@ -213,7 +209,7 @@ def _log_path(directory: DataDirectory) -> Path:
 def _await_serving(
     reading: int,
     supervisor: Supervisor,
-    directory: DataDirectory,
+    place: Place,
     progress: Callable[[str], None],
     *,
     foreground: bool,
@@ -230,9 +226,7 @@ def _await_serving(
         elif "serving" in message:
             return
     code = supervisor.wait()
-    why = (
-        "" if foreground else f"; the end of {_log_path(directory)}: {_tail(_log_path(directory))}"
-    )
+    why = "" if foreground else f"; the end of {_log_path(place)}: {_tail(_log_path(place))}"
     raise IndefiniteError(
         ErrorCode.UNREACHABLE, f"the supervisor ended with exit code {code} before it served{why}"
     )
@@ -260,9 +254,9 @@ def _give_up(supervisor: Supervisor) -> None:
 
 
 def _end_supervisor(
-    directory: DataDirectory, record: DeploymentRecord, progress: Callable[[str], None]
+    place: Place, record: DeploymentRecord, progress: Callable[[str], None]
 ) -> None:
-    refuse_embedded(directory, record)
+    refuse_embedded(place, record)
     progress(f"stopping supervisor {record.owner.pid}")
     if not ask_to_end(record.owner, STOP_S_MAX):
         progress(f"supervisor {record.owner.pid} does not end: killing it")

@@ -33,7 +33,8 @@ from raytx.orchestrator.deploy.code_copy import (
 from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, check_open, wanted_code
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -76,13 +77,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _supervise(options: argparse.Namespace, reporter: _Reporter) -> None:
     settings = Settings.model_validate_json(options.settings)
-    directory = DataDirectory(options.data)
-    directory.prepare()
+    place = place_at(options.data)
+    place.prepare()
     # Before anything slow, so that of several supervisors that start at once all but one fail at
     # once
-    lock = directory.lock(options.lock_fd)
+    lock = place.lock(options.lock_fd)
     configure_logging("keeper", options.data, settings.log_level)
-    code = _deployed_code(options, directory.path)
+    code = _deployed_code(options, place.path)
     from raytx.orchestrator.deploy.deployment import Supervision, start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
 
     unused, reload = os.eventfd(0) if options.embedded else None, os.eventfd(0)
@@ -119,19 +120,19 @@ def _supervise(options: argparse.Namespace, reporter: _Reporter) -> None:
             log_event("reload_failed", level="WARNING", message=options.reload_error)
         for text in deployment.record.warnings:
             log_event("exposed", level="WARNING", message=text)
-        remove_other_code(directory.path, code.digest)
+        remove_other_code(place.path, code.digest)
         reporter.send(serving=deployment.record.namespace)
         reporter.close()
         _start_dashboard(deployment)
         began_s = time.monotonic()
         event = _wait(deployment.record.servers, {UNUSED: unused, RELOAD: reload})
         if event == UNUSED:
-            wait_until_finished(directory.log_path, FINISH_S_MAX)
+            wait_until_finished(place, FINISH_S_MAX)
             return
         stack.pop_all()
         lock_fd = lock.pass_on()
         if event == RELOAD:
-            _reload(options, deployment, directory, code, lock_fd)
+            _reload(options, deployment, place, code, lock_fd)
         log_event("head_lost", level="ERROR", message=f"{event} ended: everything is started again")
         failures = 1 if time.monotonic() - began_s > STABLE_S else options.failures + 1
         deployment.abandon()
@@ -166,7 +167,7 @@ class _Reporter:
 def _reload(
     options: argparse.Namespace,
     deployment: HostedDeployment,
-    directory: DataDirectory,
+    place: Place,
     code: DeployedCode,
     lock: int,
 ) -> NoReturn:
@@ -182,9 +183,9 @@ def _reload(
     if asked_to_end.is_set():
         raise Stopped
     try:
-        wanted = wanted_code(directory.path)
+        wanted = wanted_code(place.path)
         # From here on no new transaction can begin
-        check_open(directory, code, wanted)
+        check_open(place, code, wanted)
     except DefiniteError as error:
         _restart(options, lock, code.digest, reload_error=error.message)
     _restart(options, lock, wanted.digest, code_before=code.digest)

@@ -29,7 +29,7 @@ from raytx.orchestrator.rpc.framing import (
     frame,
 )
 from raytx.orchestrator.rpc.server import is_same_user, this_host
-from raytx.orchestrator.storage.data_directory import Address
+from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.storage.data_directory import Address
+from raytx.orchestrator.storage.place import Address
 
 SCHEMA_VERSION = 1
 HANDSHAKE_BYTES_MAX = 512

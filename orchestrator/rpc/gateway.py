@@ -17,7 +17,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.server import Endpoint, this_host
-from raytx.orchestrator.storage.data_directory import Address
+from raytx.orchestrator.storage.place import Address
 
 if TYPE_CHECKING:
     from collections.abc import Callable

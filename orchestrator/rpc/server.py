@@ -32,7 +32,7 @@ from raytx.orchestrator.rpc.framing import (
     encode,
     frame,
 )
-from raytx.orchestrator.storage.data_directory import Address
+from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.storage.processes import boot_id
 from raytx.orchestrator.telemetry.event_log import log_event
 

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import os
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
@@ -14,6 +13,7 @@ import msgspec
 from raytx.orchestrator.core.settings import unpack_settings
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 # Python's own thresholds suit small programs: they would start hundreds of collections a second
 GC_THRESHOLDS = (100_000, 50, 100)
+# Where the data is on a server, an actor checks so often that it is still the owner, also when it
+# has nothing to do: a successor or a failover may have come.
+CONFIRM_EVERY_S = 2.0
 
 
 class Process:
@@ -42,9 +45,9 @@ class Process:
         """Return the time of the wall clock, in Unix ms."""
         return time.time_ns() // 1_000_000
 
-    def configure_logging(self, role: str, data_dir: str, level: LogLevel) -> None:
+    def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
         """Write this process's events to its file and to stderr."""
-        configure_logging(role, Path(data_dir), level)
+        configure_logging(role, place_at(data).path, level)
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
         """Start the thread that writes the actor's database."""

@@ -6,13 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 from pydantic import BaseModel
 
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
+from raytx.orchestrator.storage.tables import Snapshot
 
 
 class LedgerRow(msgspec.Struct, frozen=True):
@@ -100,14 +99,8 @@ class Participant(Protocol):
     def actor_class(self) -> type:
         """Return the class that runs as a Ray actor, constructed as `cls(ParticipantSpec)`."""
 
-    def create(self, path: Path, files: Files = REAL_FILES) -> str:
-        """Create the database durably; returns its uuid.
-
-        An interrupted creation can be repeated; existing data is never overwritten.
-        """
-
-    def reader(self, path: Path, files: Files = REAL_FILES) -> LedgerReader:
-        """Open the database read-only."""
+    def reader(self, snapshot: Snapshot) -> LedgerReader:
+        """Read a snapshot of the service's store; the reader closes it."""
 
     def local(self, journal: Journal, watch: Watch | None = None) -> LocalParticipant:
         """Run the service on a journal, in this process, without actor, thread or network."""
@@ -157,10 +150,6 @@ class Journal(Protocol):
         Raises:
             OSError: the outcome is unknown; the process that commits must end.
         """
-
-
-class SupersededError(Exception):
-    """A successor owns the journal: this process must end without an answer."""
 
 
 class Mail(NamedTuple):

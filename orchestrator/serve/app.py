@@ -231,7 +231,7 @@ class HttpApi:
                 self._waits.discard(wait)
 
     def _read_log(self, find: Find) -> StoredTransaction | None:
-        with closing(LogReader(self._client.deployment.directory.log_path)) as log:
+        with closing(LogReader(self._client.deployment.place.read_log())) as log:
             return find(log)
 
     def _answer(self, request: Request, found: Transaction, status: int) -> Response:

@@ -23,8 +23,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.http_connections import Connections
 from raytx.orchestrator.rpc.signed_messages import Signer
 from raytx.orchestrator.serve.documents import Event, as_document, encode
-from raytx.orchestrator.storage.data_directory import write_durably
 from raytx.orchestrator.storage.owner_lock import try_lock
+from raytx.orchestrator.storage.place import write_durably
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure
@@ -90,8 +90,8 @@ class Webhooks:
                 client.deployment.app.saga(saga)
         self._client, self._signer = client, Signer(secret)
         self._receivers = {saga: Connections(url, ANSWER_S_MAX, None) for saga, url in urls.items()}
-        self._directory = client.deployment.directory
-        self._path = self._directory.webhooks_path
+        self._place = client.deployment.place
+        self._path = self._place.webhooks_path
         self._log, self._sequence = "", 0
         # Outcomes that have not been accepted, by transaction; None: its task has not begun
         self._waiting: dict[str, asyncio.Task[None] | None] = {}
@@ -154,7 +154,7 @@ class Webhooks:
 
     def _load(self) -> None:
         """Read `webhooks.json`; without one, begin with what is decided from now on."""
-        with closing(LogReader(self._directory.log_path)) as log:
+        with closing(LogReader(self._place.read_log())) as log:
             state = WebhookState(STATE_SCHEMA, log.uuid, log.last_record, [])
             with suppress(FileNotFoundError):
                 stored = msgspec.json.decode(self._path.read_bytes(), type=WebhookState)
@@ -175,7 +175,7 @@ class Webhooks:
             The sequence of the last record that was read, and the transactions that the log knows.
         """
         sequence, decided = self._sequence, []
-        with closing(LogReader(self._directory.log_path)) as log:
+        with closing(LogReader(self._place.read_log())) as log:
             records = log.records_after(sequence) if room > 0 else iter(())
             for record in records:
                 sequence = record.sequence

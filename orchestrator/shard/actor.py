@@ -12,7 +12,6 @@ import traceback
 import uuid
 from collections.abc import Sequence
 from operator import attrgetter
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -53,11 +52,12 @@ from raytx.orchestrator.rpc.transport import (
     service_actor,
     shard_actor,
 )
-from raytx.orchestrator.runtime.actor import Actor
+from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.shard.log_load import Found, Loader
 from raytx.orchestrator.shard.metrics import ShardMeter
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import configure_logging, debug_enabled, log_event
 
 if TYPE_CHECKING:
@@ -201,7 +201,8 @@ class Shard(Actor):
         )
 
     async def _recover(self) -> None:
-        configure_logging(self._name, Path(self._spec.data_dir), self._settings.log_level)
+        place = place_at(self._spec.data_dir)
+        configure_logging(self._name, place.path, self._settings.log_level)
         app = load_app(self._spec.app)
         self._spans = self._open_spans()
         self._core = Coordinator(
@@ -248,13 +249,17 @@ class Shard(Actor):
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self._apply(self._core.take_partitions(epochs, taken.open, self._now_ms()))
         self._start_serving()
+        if place.is_shared:
+            self._spawn(self._confirm_regularly())
 
     def _open_spans(self) -> ShardSpans | None:
         if self._settings.tracing is None:
             return None
         from raytx.orchestrator.shard.tracing import open_shard_spans  # noqa: PLC0415 - needed with tracing only
 
-        return open_shard_spans(self._settings.tracing, self._name, Path(self._spec.data_dir))
+        return open_shard_spans(
+            self._settings.tracing, self._name, place_at(self._spec.data_dir).path
+        )
 
     def _connect_service(self, service: str) -> BatchingClient[Command, Reply]:
         # A closure and not a method, since Ray wraps every method of an actor, which costs time
@@ -425,8 +430,14 @@ class Shard(Actor):
             self._checking.add(partition)
             self._spawn(self._ask_owner(partition))
 
-    async def _ask_owner(self, partition: int) -> None:
-        """After a refusal of this shard's epoch: ask the log who owns the partition now.
+    async def _confirm_regularly(self) -> None:
+        """End after a failover also when idle: transactions that had ended may be open again."""
+        while self._core.epochs:
+            await self._ask_owner(min(self._core.epochs), refused=False)
+            await asyncio.sleep(CONFIRM_EVERY_S)
+
+    async def _ask_owner(self, partition: int, *, refused: bool = True) -> None:
+        """Ask the log who owns a partition now, as after a refusal of this shard's epoch.
 
         If another shard does, the partition is dropped. If another process is this shard now, this
         one ends.
@@ -439,7 +450,7 @@ class Shard(Actor):
             incarnation=self._incarnation,
             epoch=self._core.epochs.get(partition, 0),
         )
-        if ownership is Ownership.CURRENT:
+        if ownership is Ownership.CURRENT and refused:
             log_event(
                 "fenced_by_foreign_epoch",
                 level="CRITICAL",
@@ -454,7 +465,7 @@ class Shard(Actor):
                 message="another process has taken this shard's partitions: this process ends",
             )
             os._exit(1)
-        else:
+        elif ownership is Ownership.MOVED:
             if self._spans is not None:
                 self._spans.dropped(partition)
             self._apply(self._core.drop_partitions([partition], self._now_ms()))

@@ -1,282 +1,107 @@
-"""The data directory: its lock, its databases, and the record of the deployment that runs on it."""
+"""A place that is a directory: an SQLite database for the log, and one for each service."""
+
+# ruff: noqa: D102 - `Place` explains the methods
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import os
-import tempfile
-import time
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-import msgspec
-
-from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.owner_lock import try_lock
-from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    Manifest,
+    Place,
+    directory_errors,
+    write_durably,
+)
 from raytx.orchestrator.storage.sqlite.database import refused
 from raytx.orchestrator.storage.sqlite.file_system import check_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-DIRECTORY_SCHEMA = 1
-# A process that only checks whether the lock is held takes it for a moment.
-LOOK_S_MAX = 0.1
-_T = TypeVar("_T")
-
-
-class _Versioned(msgspec.Struct):
-    schema: int
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
 
 
-class ServiceSpec(Protocol):
-    """What a data directory needs to know of a service."""
-
-    name: str
-
-    def create(self, path: Path) -> str:
-        """Create the service's database, or find the existing one; returns its uuid."""
-
-
-class Manifest(msgspec.Struct, frozen=True):
-    """`created.json`: uuids of the databases that exist; none of them is ever created again."""
-
-    schema: int
-    log: str
-    services: dict[str, str]
-
-
-class DeploymentRecord(msgspec.Struct, frozen=True):
-    """`deployment.json`: the deployment that runs on the directory, or ran there last.
-
-    Other processes need it to attach to the deployment, or to clean up after it.
-
-    Attributes:
-        schema: of this record.
-        protocol: version of the messages that the deployment understands.
-        state: "starting", "serving" or "stopped".
-        namespace: Ray namespace of its actors.
-        run: changes at every start.
-        app: import path of the app.
-        app_path: entries of sys.path that the app is imported from.
-        settings: of the deployment.
-        owner: the process that holds the directory's lock.
-        keeper: whether the owner is a supervisor (`raytx up`), not a program that embeds the
-            deployment.
-        services: names of the app's services.
-        shards: how many there are.
-        address: of Ray's GCS.
-        own_head: whether raytx started the Ray head.
-        token_path: file with Ray's authentication token; "" = as the environment says.
-        temp_dir: private directory of the own head.
-        dashboard: address of Ray's dashboard.
-        processes: those of the own head when it began to serve.
-        warnings: for the user of the deployment.
-        gateway: where clients connect, while it serves.
-        input_fields: of every saga's input, see `FieldCheck`.
-        servers: pids of the own head's GCS and raylet, by name.
-        code: name of the copy of the app's code that runs, see `DeployedCode`; "" = none.
-        reload_error: why the code of the last `raytx reload` does not run.
-    """
-
-    schema: int
-    protocol: int
-    state: str
-    namespace: str
-    run: str
-    app: str
-    app_path: list[str]
-    settings: dict[str, Any]
-    owner: ProcessId
-    keeper: bool
-    services: list[str]
-    shards: int
-    address: str = ""
-    own_head: bool = False
-    token_path: str = ""
-    temp_dir: str = ""
-    dashboard: str = ""
-    processes: list[ProcessId] = []
-    warnings: list[str] = []
-    gateway: Address | None = None
-    input_fields: dict[str, list[str]] = {}
-    servers: dict[str, int] = {}
-    code: str = ""
-    reload_error: str = ""
-
-
-def stopped(record: DeploymentRecord) -> DeploymentRecord:
-    """The record of a deployment that has ended; it keeps app and settings for the next start."""
-    return msgspec.structs.replace(
-        record,
-        state="stopped",
-        processes=[],
-        address="",
-        temp_dir="",
-        dashboard="",
-        warnings=[],
-        gateway=None,
-        servers={},
-    )
-
-
-def starting_again(record: DeploymentRecord) -> DeploymentRecord:
-    """The record of a deployment that is about to start again in the same process."""
-    return msgspec.structs.replace(stopped(record), state="starting")
-
-
-class DataDirectory:
-    """The paths of a data directory, and its files `created.json` and `deployment.json`.
+class DataDirectory(Place):
+    """The databases of a data directory, and their manifest `created.json`.
 
     Args:
         path: the directory; it need not exist.
     """
 
     def __init__(self, path: Path | str) -> None:
-        self.path = Path(path).expanduser().absolute()
+        super().__init__(path)
         self.log_path = self.path / "log" / "log.sqlite"
-        self.token_path = self.path / "ray.token"
-        # How far `raytx serve` has sent the outcomes
-        self.webhooks_path = self.path / "webhooks.json"
         self._manifest_path = self.path / "created.json"
-        self._record_path = self.path / "deployment.json"
 
     def service_path(self, name: str) -> Path:
         """Path of one service's database."""
         return self.path / "services" / f"{name}.sqlite"
 
-    def prepare(self) -> None:
-        """Create the directory (0700) where it is missing, and check that it can be written.
-
-        Raises:
-            DefiniteError: E_DATA_DIR, with what to do. A new directory on a file system that is not
-                safe for its databases is refused before anything is created.
-        """
-        if self.path.exists() and not self.path.is_dir():
-            raise _bad_directory(self.path, "it is a file; name a directory")
-        try:
-            check_directory(self.path, is_new=not self._manifest_path.exists())
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # A file is created, since os.access ignores a read-only mount where root asks.
-            with tempfile.TemporaryFile(dir=self.path):
-                pass
-            self.path.chmod(0o700)
-        except OSError as error:
-            reason = error.strerror or str(error)
-            raise _bad_directory(
-                self.path, f"it cannot be written ({reason}); name one that can"
-            ) from None
-
-    def lock(self, passed_on: int | None = None) -> DirectoryLock:
-        """Lock the directory: one deployment runs on it at a time.
-
-        Args:
-            passed_on: a file descriptor from `DirectoryLock.pass_on` that holds the lock already.
-
-        Raises:
-            DefiniteError: E_DATA_DIR_IN_USE, naming the process that holds it; E_DATA_DIR.
-        """
-        return DirectoryLock(self.path / "lock", passed_on)
-
-    def is_taken(self) -> bool:
-        """Whether a process holds the lock: to run a deployment, to start one or to clean up."""
-        try:
-            fd = os.open(self.path / "lock", os.O_RDWR | os.O_CLOEXEC)
-        except FileNotFoundError:
-            return False
-        try:
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-        finally:
-            os.close(fd)
-        return False
+    def exists(self) -> bool:
+        return self.log_path.parent.is_dir()
 
     def manifest(self) -> Manifest | None:
-        """The databases that exist; None before the first creation has completed.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
         return self._read(self._manifest_path, Manifest)
-
-    def record(self) -> DeploymentRecord | None:
-        """The record of the deployment that runs here, or ran here last.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
-        return self._read(self._record_path, DeploymentRecord)
-
-    def settings(self) -> dict[str, Any]:
-        """Settings of the last deployment, as defaults of the next one, without simulated failures.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
-        record = self.record()
-        known = Settings.model_fields.keys() - {"faults"}
-        found = record.settings if record else {}
-        return {name: value for name, value in found.items() if name in known}
-
-    def running(self) -> DeploymentRecord | None:
-        """The record of the deployment that starts or serves here; None where its owner has ended.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
-        record = self.record()
-        if record is None or record.state == "stopped" or not is_alive(record.owner):
-            return None
-        return record
 
     def write_manifest(self, manifest: Manifest) -> None:
         """Replace `created.json` atomically and durably (0600)."""
         write_durably(self._manifest_path, manifest)
 
-    def write_record(self, record: DeploymentRecord) -> None:
-        """Replace `deployment.json` atomically and durably (0600)."""
-        write_durably(self._record_path, record)
+    def has_service(self, name: str) -> bool:
+        manifest = self.manifest()
+        return manifest is None or name in manifest.services or self.service_path(name).exists()
 
-    def create_databases(
-        self,
-        services: Iterable[ServiceSpec],
-        create_log: Callable[[Path], str],
-        progress: Callable[[str], None] = lambda _: None,
+    def create_stores(
+        self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
     ) -> Manifest:
-        """Create the databases that an app never had, and check those that it had; under the lock.
-
-        Args:
-            services: of the app; each has a database.
-            create_log: creates the log's database durably, or finds the existing one; returns its
-                uuid.
-            progress: called with what is being created.
-
-        Returns:
-            The manifest, durable.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED where a database that existed is missing or is another
-                one; E_DATA_DIR.
-        """
         known = self.manifest()
         log = self._create("log", self.log_path, known.log if known else "", create_log, progress)
         created = dict(known.services) if known else {}
-        for service in services:
-            created[service.name] = self._create(
-                service.name,
-                self.service_path(service.name),
-                created.get(service.name, ""),
-                service.create,
+        for name in services:
+            created[name] = self._create(
+                name,
+                self.service_path(name),
+                created.get(name, ""),
+                partial(create_store, service=name),
                 progress,
             )
         manifest = Manifest(DIRECTORY_SCHEMA, log, created)
         if manifest != known:
             self.write_manifest(manifest)
         return manifest
+
+    def open_log(self, run: str) -> SqliteLogTables:
+        manifest = self.manifest()
+        return SqliteLogTables(self.log_path, run, expected_uuid=manifest.log if manifest else "")
+
+    def open_service(self, name: str, run: str) -> SqliteServiceTables:
+        manifest = self.manifest()
+        expected = manifest.services.get(name, "") if manifest else ""
+        return SqliteServiceTables(self.service_path(name), name, run, expected_uuid=expected)
+
+    def read_log(self) -> SqliteLogSnapshot:
+        return SqliteLogSnapshot(self.log_path)
+
+    def read_service(self, name: str) -> SqliteServiceSnapshot:
+        return SqliteServiceSnapshot(self.service_path(name))
+
+    def check_location(self) -> list[str]:
+        return check_directory(self.path, is_new=not self._manifest_path.exists())
+
+    def without_reserve(self, services: Iterable[str]) -> list[str]:
+        return [
+            str(path.relative_to(self.path))
+            for path in (self.log_path, *map(self.service_path, services))
+            if path.exists() and not path.with_name(f"{path.name}.ballast").exists()
+        ]
 
     def _create(
         self,
@@ -290,7 +115,7 @@ class DataDirectory:
             raise refused(path, f"the database of {name!r} is missing")
         if not known:
             progress(f"creating the database of {name}")
-        with _reported(self.path):
+        with directory_errors(self.path):
             path.parent.mkdir(mode=0o700, exist_ok=True)
             uuid = create(path)
         if known and uuid != known:
@@ -298,135 +123,3 @@ class DataDirectory:
                 path, f"it is another database ({uuid}) than the one created here ({known})"
             )
         return uuid
-
-    def _read(self, path: Path, kind: type[_T]) -> _T | None:
-        try:
-            data = path.read_bytes()
-        except FileNotFoundError:
-            return None
-        except OSError as error:
-            raise _bad_directory(
-                self.path, f"{path.name} cannot be read ({error.strerror})"
-            ) from None
-        try:
-            if (schema := msgspec.json.decode(data, type=_Versioned).schema) > DIRECTORY_SCHEMA:
-                raise _bad_directory(
-                    self.path, f"{path.name} has schema {schema}, newer than this program; upgrade"
-                )
-            return msgspec.json.decode(data, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise _bad_directory(
-                self.path, f"{path.name} was not written by raytx ({error})"
-            ) from None
-
-
-class DirectoryLock:
-    """The lock of a data directory: an flock, held until `release` or the end of the process.
-
-    Args:
-        path: the lock file; created (0600) where it is missing.
-        passed_on: file descriptor that holds the lock already.
-
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE, naming the process that holds it; E_DATA_DIR.
-    """
-
-    def __init__(self, path: Path, passed_on: int | None = None) -> None:
-        if passed_on is not None:
-            os.set_inheritable(passed_on, False)
-            self._fd = passed_on
-            return
-        with _reported(path.parent):
-            self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            with _reported(path.parent):
-                self._acquire(path)
-                os.ftruncate(self._fd, 0)
-                os.pwrite(self._fd, msgspec.json.encode(this_process()), 0)
-        except BaseException:
-            os.close(self._fd)
-            raise
-
-    def release(self) -> None:
-        """Release the lock."""
-        os.close(self._fd)
-
-    def pass_on(self) -> int:
-        """A file descriptor that keeps the lock in the program that this process executes next."""
-        fd = os.dup(self._fd)
-        os.set_inheritable(fd, True)
-        return fd
-
-    def _acquire(self, path: Path) -> None:
-        until_s = time.monotonic() + LOOK_S_MAX
-        while not try_lock(self._fd):
-            if time.monotonic() < until_s:
-                time.sleep(LOOK_S_MAX / 10)
-                continue
-            with contextlib.suppress(msgspec.DecodeError):
-                holder = msgspec.json.decode(os.pread(self._fd, 4096, 0), type=ProcessId)
-                raise _in_use(path.parent, f"process {holder.pid}") from None
-            raise _in_use(path.parent, "another process") from None
-
-
-def _in_use(path: Path, who: str) -> DefiniteError:
-    return DefiniteError(
-        ErrorCode.DATA_DIR_IN_USE,
-        f"a deployment runs on {path} already ({who}): use that one, stop it "
-        f"(`raytx down --data {path}`), or name another directory",
-    )
-
-
-def _bad_directory(path: Path, reason: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.DATA_DIR, f"data directory {path}: {reason}")
-
-
-@contextlib.contextmanager
-def _reported(path: Path) -> Any:
-    """Report an error of the operating system as one that names the directory."""
-    try:
-        yield
-    except OSError as error:
-        raise _bad_directory(path, error.strerror or str(error)) from error
-
-
-def write_durably(path: Path, value: msgspec.Struct) -> None:
-    """Replace a JSON file (0600) of a data directory, atomically and durably.
-
-    Raises:
-        DefiniteError: E_DATA_DIR.
-    """
-    with _reported(path.parent):
-        # mkstemp creates the file with mode 0600.
-        fd, draft = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
-        try:
-            with os.fdopen(fd, "wb") as file:
-                file.write(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
-                file.flush()
-                os.fsync(file.fileno())
-            Path(draft).replace(path)
-        except BaseException:
-            Path(draft).unlink(missing_ok=True)
-            raise
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-
-
-class Address(msgspec.Struct, frozen=True):
-    """Where a process that learnt of an actor through Ray can connect to it.
-
-    Attributes:
-        incarnation: of the actor.
-        token: sent in the `Handshake`.
-        path: of an abstract Unix socket, for processes on the same host; "" = none.
-        host, port: of a TCP socket, for the others.
-    """
-
-    incarnation: str
-    token: bytes
-    path: str = ""
-    host: str = ""
-    port: int = 0

@@ -1,13 +1,14 @@
-"""The tables of the transaction log's database, and functions that read and write their rows.
+"""The rows of the transaction log: how they are encoded, and the queries that read them.
 
-The table `records` has every fact of the log. The other tables are indexes over it.
+The table `records` has every fact of the log. The other tables are indexes over it, but for
+`acts`: it has what operators did, numbered without gaps, and outlives their transactions.
 """
 
 from __future__ import annotations
 
 import hashlib
 import zlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,111 +19,22 @@ from raytx.orchestrator.core.records import (
     Begun,
     Decided,
     Parked,
+    Pause,
+    Pauses,
     Record,
     Resolved,
     State,
     StoredTransaction,
 )
-from raytx.orchestrator.storage.sqlite.migrations import Migration, statements
-from raytx.orchestrator.transaction_log.time_index import TIME_INDEX
+from raytx.orchestrator.storage.tables import Sql
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Iterable, Iterator, Sequence
 
-LOG_KIND = "log"
-# The first schema, which never changes: tables change by a migration. A change of the records'
-# schema needs a migration too, if only an empty one, so that older programs refuse the database.
-LOG_SCHEMA = """
-CREATE TABLE records (
-    sequence INTEGER PRIMARY KEY,  \
--- contiguous from meta.base_sequence to meta.last_record; below: kept by their transactions
-    crc INTEGER NOT NULL,          -- CRC-32 of sequence and data
-    data BLOB NOT NULL             -- msgpack [schema, at_ms, record]
-);
-CREATE TABLE transactions (
-    txn TEXT PRIMARY KEY,
-    key TEXT NOT NULL,
-    saga TEXT NOT NULL,
-    version INTEGER NOT NULL,
-    business_key TEXT NOT NULL,
-    partition INTEGER NOT NULL,
-    began_ms INTEGER NOT NULL,
-    deadline_ms INTEGER NOT NULL,
-    begun_sequence INTEGER NOT NULL,
-    state INTEGER NOT NULL DEFAULT 0,
-    decided_sequence INTEGER NOT NULL DEFAULT 0,
-    decided_ms INTEGER NOT NULL DEFAULT 0,
-    code TEXT NOT NULL DEFAULT '',
-    message TEXT NOT NULL DEFAULT '',
-    service TEXT NOT NULL DEFAULT '',
-    step TEXT NOT NULL DEFAULT '',
-    attempts INTEGER NOT NULL DEFAULT 0,
-    ended_sequence INTEGER NOT NULL DEFAULT 0,
-    ended_ms INTEGER NOT NULL DEFAULT 0,
-    parked INTEGER NOT NULL DEFAULT 0,      -- steps parked now
-    recoveries INTEGER NOT NULL DEFAULT 0,
-    taken_sequence INTEGER NOT NULL DEFAULT 0  \
--- the log's last record when its partition was last taken
-) WITHOUT ROWID;
-CREATE TABLE keys (  -- a key's digest is short: this is the one index that grows at random places
-    digest BLOB PRIMARY KEY,
-    begun_sequence INTEGER NOT NULL
-) WITHOUT ROWID;
-CREATE INDEX transactions_open ON transactions (txn) WHERE ended_sequence = 0;
-CREATE INDEX transactions_parked ON transactions (txn) WHERE parked > 0;
-CREATE INDEX transactions_code ON transactions (code) WHERE code != '';
-CREATE INDEX transactions_business_key ON transactions (business_key) WHERE business_key != '';
-CREATE TABLE parkings (  -- where a transaction's Parked records stand
-    txn TEXT NOT NULL,
-    sequence INTEGER NOT NULL,
-    PRIMARY KEY (txn, sequence)
-) WITHOUT ROWID;
-CREATE TABLE partitions (
-    partition INTEGER PRIMARY KEY,
-    shard INTEGER NOT NULL,
-    epoch INTEGER NOT NULL,
-    incarnation TEXT NOT NULL
-);
-CREATE TABLE shards (
-    shard INTEGER PRIMARY KEY,
-    run TEXT NOT NULL,
-    incarnation TEXT NOT NULL,
-    takes INTEGER NOT NULL,          -- incarnations that took partitions in this run
-    last_sequence INTEGER NOT NULL   -- the highest append processed from this incarnation
-);
-CREATE TABLE stores \
-(name TEXT PRIMARY KEY, uuid TEXT NOT NULL, sequence INTEGER NOT NULL) WITHOUT ROWID;
-INSERT INTO meta VALUES ('base_sequence', 1), ('last_record', 0), ('watermark_ms', 0);
-"""
-# Records of the types Resolved and Act are listed in `parkings` too.
-_OPERATOR_TABLES = statements(
-    """CREATE TABLE resolutions (  \
--- steps that an operator resolved and with which no ledger agrees yet
-    txn TEXT NOT NULL,
-    step TEXT NOT NULL,
-    sequence INTEGER NOT NULL,  -- of the Resolved record
-    awaited INTEGER NOT NULL,   -- 0: a perform, which holds nothing
-    PRIMARY KEY (txn, step)
-) WITHOUT ROWID""",
-    """CREATE TABLE acts (  -- what operators did; kept longer than the transactions
-    number INTEGER PRIMARY KEY,
-    txn TEXT NOT NULL,
-    at_ms INTEGER NOT NULL,
-    crc INTEGER NOT NULL,  -- CRC-32 of number and data
-    data BLOB NOT NULL     -- msgpack [schema, at_ms, Act]
-)""",
-    """CREATE INDEX acts_of ON acts (txn)""",
-    """CREATE TABLE pauses (  -- what is paused now
-    saga TEXT NOT NULL,
-    service TEXT NOT NULL,
-    data BLOB NOT NULL,  -- msgpack of Pause
-    PRIMARY KEY (saga, service)
-) WITHOUT ROWID""",
-)
-LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (_OPERATOR_TABLES, TIME_INDEX)
-# Numbers of values in a statement: with few different ones, prepared statements are used again.
-_CHUNKS = (256, 16, 1)
+# The first digits of a transaction's id: its time in units of 256 ms.
+BUCKET_DIGITS = 10
+# Sorts after all hexadecimal digits: `x + AFTER_HEX` is above every id that begins with x.
+AFTER_HEX = "g"
 _STORED = """
 SELECT t.txn, t.state, t.ended_ms, t.parked, t.recoveries, b.data, d.data
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
@@ -138,6 +50,15 @@ class Envelope(Wire, frozen=True):
     record: Record
 
 
+class StoredAct(msgspec.Struct, frozen=True):
+    """An operator action from the log; `stored_ms` is when the log stored it, Unix ms."""
+
+    number: int
+    stored_ms: int
+    act: Act
+
+
+_PAUSE = msgspec.msgpack.Decoder(Pause)
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER = msgspec.msgpack.Decoder(Envelope)
 
@@ -174,13 +95,11 @@ def crc_of(sequence: int, data: bytes) -> int:
     return zlib.crc32(data, sequence & 0xFFFFFFFF)
 
 
-def load_stored(
-    connection: sqlite3.Connection, transactions: Sequence[str]
-) -> list[StoredTransaction]:
+def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction]:
     """The transactions with these ids that the log knows, in no particular order."""
     found = []
-    for txn, state, ended_ms, parked, recoveries, begun, decided in select_in(
-        connection, _STORED, transactions
+    for txn, state, ended_ms, parked, recoveries, begun, decided in sql.rows_in(
+        _STORED, transactions
     ):
         found.append(
             StoredTransaction(
@@ -188,11 +107,11 @@ def load_stored(
                 State(state),
                 None if decided is None else as_decided(decided),
                 ended_ms,
-                list(load_parked(connection, txn).values()) if parked else [],
+                list(load_parked(sql, txn).values()) if parked else [],
                 recoveries,
             )
         )
-    resolved = load_resolved(connection, transactions)
+    resolved = load_resolved(sql, transactions)
     if not resolved:
         return found
     return [
@@ -208,10 +127,10 @@ def as_decided(data: bytes) -> Decided:
     return record
 
 
-def load_parked(connection: sqlite3.Connection, transaction: str) -> dict[str, Parked]:
+def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
     """By step, the record that parked it, for the steps of a transaction that are parked now."""
     parked: dict[str, Parked] = {}
-    for _, data in parking_rows(connection, transaction):
+    for _, data in parking_rows(sql, transaction):
         record = decode_record(data).record
         assert isinstance(record, (Parked, Resolved, Act))
         if isinstance(record, Act):
@@ -222,22 +141,19 @@ def load_parked(connection: sqlite3.Connection, transaction: str) -> dict[str, P
     return parked
 
 
-def parking_rows(connection: sqlite3.Connection, transaction: str) -> list[tuple[int, bytes]]:
+def parking_rows(sql: Sql, transaction: str) -> list[tuple[int, bytes]]:
     """Sequence and data of a transaction's Parked, Resolved and Act records, in order."""
-    return connection.execute(
+    return sql.rows(
         "SELECT r.sequence, r.data FROM parkings p JOIN records r ON r.sequence = p.sequence "
         "WHERE p.txn = ? ORDER BY p.sequence",
         (transaction,),
-    ).fetchall()
+    )
 
 
-def load_resolved(
-    connection: sqlite3.Connection, transactions: Sequence[str]
-) -> dict[str, list[Resolved]]:
+def load_resolved(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Resolved]]:
     """By transaction, the steps that an operator resolved and whose ledgers have yet to agree."""
     found: dict[str, list[Resolved]] = {}
-    rows = select_in(
-        connection,
+    rows = sql.rows_in(
         "SELECT s.sequence, r.data FROM resolutions s JOIN records r ON r.sequence = s.sequence "
         "WHERE s.txn IN",
         transactions,
@@ -249,10 +165,9 @@ def load_resolved(
     return found
 
 
-def bound_to(connection: sqlite3.Connection, keys: Iterable[str]) -> dict[str, str]:
+def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:
     """By key, the id of the transaction that it is bound to, for the keys that the log knows."""
-    rows = select_in(
-        connection,
+    rows = sql.rows_in(
         "SELECT r.data FROM keys k JOIN records r ON r.sequence = k.begun_sequence "
         "WHERE k.digest IN",
         [digest_of_key(key) for key in keys],
@@ -265,16 +180,24 @@ def digest_of_key(key: str) -> bytes:
     return hashlib.blake2b(key.encode(), digest_size=16).digest()
 
 
-def select_in(
-    connection: sqlite3.Connection, sql: str, values: Sequence[str | bytes]
-) -> Iterator[tuple[Any, ...]]:
-    """Run a statement that ends in `IN` for many values, with few calls; yields its rows."""
-    start = 0
-    for width in _CHUNKS:
-        marks = ",".join("?" * width)
-        while len(values) - start >= width:
-            yield from connection.execute(f"{sql} ({marks})", values[start : start + width])
-            start += width
+def load_pauses(sql: Sql, version: int) -> Pauses:
+    """Everything that is paused; `version` is the meta value "pauses_version"."""
+    rows = sql.rows("SELECT data FROM pauses ORDER BY saga, service")
+    return Pauses(version, [_PAUSE.decode(data) for (data,) in rows])
+
+
+def stored_act(number: int, data: bytes) -> StoredAct:
+    """Decode a row of the table `acts`."""
+    envelope = decode_record(data)
+    assert isinstance(envelope.record, Act)
+    return StoredAct(number, envelope.at_ms, envelope.record)
+
+
+def index_terms(sql: Sql, after: str = "", end: str = "~") -> Iterator[str]:
+    """All terms of the time index between two texts, with one look-up each."""
+    query = "SELECT facet FROM facets WHERE facet > ? AND facet < ? ORDER BY facet LIMIT 1"
+    while after := sql.value(query, (after, end)):
+        yield after
 
 
 def _begun(data: bytes) -> Begun:

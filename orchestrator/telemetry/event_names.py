@@ -13,6 +13,8 @@ EVENTS: Final = {
         "stop the deployment and find out why",
         "fenced_by_foreign_epoch": "a service has a newer epoch than the log has given out: "
         "stop the deployment and find out why",
+        "history_cut": "PostgreSQL has lost confirmed commits in a failover or a restore; with "
+        "their number",
         "stuck": "work made no progress for `stuck_after_ms`: the process ends and is restarted",
         "crashed": "an unexpected exception: a shard or the log restarts from what is durable",
     },
@@ -21,7 +23,7 @@ EVENTS: Final = {
         "violation": "a message that the protocol forbids in the ledger's state",
         "refused": "an actor does not serve, since its database is refused",
         "store_refused": "a database is missing, damaged or an older copy",
-        "store_unavailable": "a database cannot be opened for now",
+        "store_unavailable": "a database cannot be opened or reached for now",
         "disk_full": "no new transaction begins until the disk has room",
         "builder_failed": "a saga's request builder raised; with its traceback",
         "handler_failed": "a service's code raised; with its traceback",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
@@ -21,10 +20,9 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
-from raytx.orchestrator.runtime.actor import Actor
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.disk_failure import lacks_index
-from raytx.orchestrator.storage.sqlite.disk_full import is_full
+from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.metrics import log_metrics
@@ -102,7 +100,7 @@ class TransactionLog(Actor):
             },
         )
         self._run = spec.run
-        self._directory = DataDirectory(spec.data_dir)
+        self._place = place_at(spec.data_dir)
         self._store: LogStore
         self._writer: LogWriter
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="log-reader")
@@ -275,8 +273,8 @@ class TransactionLog(Actor):
         store = self._store
         return msgspec.msgpack.encode(
             {
-                "uuid": store.uuid,
-                "epoch": store.epoch,
+                "uuid": store.tables.uuid,
+                "epoch": store.tables.epoch,
                 "records": store.last_record,
                 "open": store.open_count,
                 "watermark_ms": store.watermark_ms,
@@ -289,8 +287,9 @@ class TransactionLog(Actor):
         serving = self._state == "serving"
         return self._status(
             "log",
-            epoch=self._store.epoch if serving else 0,
-            restarts=self._store.restarts if serving else 0,
+            epoch=self._store.tables.epoch if serving else 0,
+            restarts=self._store.tables.restarts if serving else 0,
+            waiting_for=self._store.tables.waiting_for if serving else "",
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -298,7 +297,7 @@ class TransactionLog(Actor):
         return log_metrics(
             self._endpoint.refused,
             self._since_ms,
-            self._directory,
+            self._place,
             self._store if serving else None,
             self._writer if serving else None,
         )
@@ -311,7 +310,7 @@ class TransactionLog(Actor):
 
     async def _recover(self) -> None:
         try:
-            configure_logging("log", self._directory.path, self._settings.log_level)
+            configure_logging("log", self._place.path, self._settings.log_level)
             self._store = await self._open()
             self._writer = LogWriter(self._store, self._failed)
         except DefiniteError as error:
@@ -323,37 +322,45 @@ class TransactionLog(Actor):
             log_event(
                 "serving",
                 status="serving",
-                epoch=self._store.epoch,
-                restarts=self._store.restarts,
+                epoch=self._store.tables.epoch,
+                restarts=self._store.tables.restarts,
                 records=self._store.last_record,
                 open=self._store.open_count,
             )
             self._purging = self._spawn(self._purge())
-            self._watchdog.watch("writer", self._writer.jobs.progress, lambda: self._writer.thread)
+            if self._store.tables.is_remote:
+                self._spawn(self._confirm_regularly())
+            self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
             self._watchdog.start()
 
     async def _open(self) -> LogStore:
-        """Open the database; on a full disk it is tried again, since opening must write."""
-        manifest = self._directory.manifest()
-        expected = "" if manifest is None else manifest.log
+        """Open the log; it is tried again while its disk is full or its server does not answer."""
         while True:
             try:
+                tables = await asyncio.to_thread(self._place.open_log, self._run)
                 return await asyncio.to_thread(
-                    LogStore,
-                    self._directory.log_path,
-                    self._run,
-                    self._settings.retention_ms,
-                    expected_uuid=expected,
+                    LogStore, tables, self._run, self._settings.retention_ms
                 )
-            except (sqlite3.Error, OSError) as error:
-                if not is_full(error) and not lacks_index(error):
-                    raise
+            except StoreFullError as error:
                 if not self._detail:
                     log_event(
                         "disk_full", level="ERROR", code=ErrorCode.NOT_READY, message=str(error)
                     )
                 self._detail = "the disk is full: make room"
-                await asyncio.sleep(FULL_RETRY_S)
+            except StoreUnavailableError as error:
+                if not self._detail:
+                    log_event("store_unavailable", level="ERROR", message=str(error))
+                self._detail = f"the database cannot be opened for now: {error}"
+            await asyncio.sleep(FULL_RETRY_S)
+
+    def _progress(self) -> int | None:
+        """For the watchdog; nothing while the server is away: a successor would wait too."""
+        return None if self._store.tables.waiting_for else self._writer.jobs.progress()
+
+    async def _confirm_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(CONFIRM_EVERY_S)
+            await self._writer.call(lambda store: store.tables.confirm())
 
     async def _read(self, query: Callable[[LogReader], Any]) -> bytes:
         await self._serving()
@@ -362,7 +369,7 @@ class TransactionLog(Actor):
         )
 
     def _read_snapshot(self, query: Callable[[LogReader], Any]) -> bytes:
-        reader = LogReader(self._directory.log_path)
+        reader = LogReader(self._place.read_log())
         try:
             return msgspec.msgpack.encode(query(reader))
         finally:

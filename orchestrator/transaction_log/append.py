@@ -1,6 +1,6 @@
-"""Decide what becomes of each appended record, and write the rows of a whole batch at once.
+"""Decide what becomes of each appended record, and collect the changes of a whole batch.
 
-The log's rules are here:
+The log's rules are here; they read and write no store:
 
 - A record under a stale epoch is not stored (fenced).
 - A key is bound once.
@@ -31,13 +31,8 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.log_rows import (
-    as_decided,
-    digest_of_key,
-    encode_record,
-    load_stored,
-)
-from raytx.orchestrator.transaction_log.operator_acts import INSERT_ACT, act_row, is_stored
+from raytx.orchestrator.storage.log_rows import digest_of_key, encode_record
+from raytx.orchestrator.storage.tables import Columns, LogChanges, LogMemory, OpenTransaction
 from raytx.orchestrator.transaction_log.time_index import (
     ABORTED,
     COMMITTED,
@@ -48,7 +43,6 @@ from raytx.orchestrator.transaction_log.time_index import (
 )
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Callable, Mapping
 
 STORED = AppendResult(AppendStatus.STORED)
@@ -57,87 +51,38 @@ UNKNOWN = AppendResult(AppendStatus.UNKNOWN)
 FULL = AppendResult(AppendStatus.FULL)
 REFUSED = AppendResult(AppendStatus.REFUSED)
 
-_INSERT_RECORD = "INSERT INTO records VALUES (?, ?, ?)"
-_INSERT_TRANSACTION = (
-    "INSERT INTO transactions (txn, key, saga, version, business_key, partition, began_ms, "
-    "deadline_ms, begun_sequence) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
-)
-# A commit changes no indexed column, so that only the table is written.
-_COMMIT = (
-    "UPDATE transactions SET state = ?, decided_sequence = ?, decided_ms = ?, attempts = ? "
-    "WHERE txn = ?"
-)
-_ABORT = (
-    "UPDATE transactions SET state = ?, decided_sequence = ?, decided_ms = ?, attempts = ?, "
-    "code = ?, message = ?, service = ?, step = ? WHERE txn = ?"
-)
-_END = "UPDATE transactions SET state = ?, ended_sequence = ?, ended_ms = ? WHERE txn = ?"
-_PARK = "UPDATE transactions SET parked = ? WHERE txn = ?"
-_INSERT_KEY = "INSERT INTO keys VALUES (?, ?)"
-_INSERT_PARKING = "INSERT INTO parkings VALUES (?, ?)"
-_INSERT_RESOLUTION = "INSERT INTO resolutions VALUES (?, ?, ?, ?)"
-_DELETE_RESOLUTION = "DELETE FROM resolutions WHERE txn = ? AND step = ?"
-
 # How far a shard's clock may be behind the log's.
 LAG_MS_MAX = 60_000
+# By decision, and by whether the transaction has ended.
+_STATES: Final = {
+    (Decision.COMMIT, False): State.COMMITTING,
+    (Decision.COMMIT, True): State.COMMITTED,
+    (Decision.ABORT, False): State.ABORTING,
+    (Decision.ABORT, True): State.ABORTED,
+}
 
 
-class Owner(NamedTuple):
-    """The owner of a partition: a shard's incarnation, and the epoch of its ownership."""
-
-    shard: int
-    epoch: int
-    incarnation: str
-
-
-class OpenTransaction:
-    """What the log keeps in memory of a transaction that has not ended.
+class Known(NamedTuple):
+    """What the tables have of the keys and transactions that a batch names.
 
     Attributes:
-        partition: of the transaction.
-        last_sequence: of its newest record.
-        decided: the decision, once there is one.
-        parked: by step, the record that says why it is parked.
-        resolved: by step that an operator resolved: whether its ledger has yet to agree.
-        recoveries: how often it was taken over in a row without a new record.
-        taken_sequence: the log's last record when it was taken over last.
+        bound: key to transaction id.
+        stored: by id, the transactions of those keys, and the named ones that are not open.
+        acts: earlier operator actions on the transactions that the batch has one for.
     """
 
-    __slots__ = (
-        "decided",
-        "last_sequence",
-        "parked",
-        "partition",
-        "recoveries",
-        "resolved",
-        "taken_sequence",
-    )
-
-    def __init__(self, partition: int, last_sequence: int) -> None:
-        self.partition = partition
-        self.last_sequence = last_sequence
-        self.decided: Decided | None = None
-        self.parked: dict[str, Parked] = {}
-        self.resolved: dict[str, bool] | None = None
-        self.recoveries = 0
-        self.taken_sequence = 0
-
-    @property
-    def unsettled(self) -> bool:
-        """Whether a ledger has yet to agree with an operator's resolution."""
-        return self.resolved is not None and any(self.resolved.values())
+    bound: dict[str, str]
+    stored: dict[str, StoredTransaction]
+    acts: list[Act]
 
 
 class Batch:
-    """Applies append requests in order, and collects their rows for `flush`.
+    """Applies append requests in order, and collects what they change.
 
     Args:
-        connection: of the log, within a write transaction.
-        open_transactions: by id; changed in place.
-        unsettled: transactions that have ended while a ledger has yet to agree with an operator's
-            resolution, by id; changed in place.
-        owners: of the partitions.
-        bound: key to transaction id, for every key of the batch that the log knows.
+        memory: of the log; its transactions are changed in place.
+        known: what the tables have of the requests; changed in place.
+        changes: gets the rows to write; they are complete after `finish`.
         index: of transactions by saga, outcome, code and service.
         last_record: sequence of the newest record in the log.
         now_ms: Unix ms.
@@ -149,41 +94,28 @@ class Batch:
 
     def __init__(
         self,
-        connection: sqlite3.Connection,
-        open_transactions: dict[str, OpenTransaction],
-        owners: dict[int, Owner],
+        memory: LogMemory,
+        known: Known,
+        changes: LogChanges,
         *,
-        unsettled: dict[str, OpenTransaction],
-        bound: dict[str, str],
         index: TimeIndex,
         last_record: int,
         now_ms: int,
     ) -> None:
-        self._connection = connection
-        self._open, self._unsettled = open_transactions, unsettled
-        self._owners, self._bound = owners, bound
-        self._index = index
+        self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
+        self._last_act = memory.last_act
+        self._bound, self._stored, self._acts = known
+        self._changes, self._index = changes, index
         self.last_record = last_record
         self.oldest_begun: str | None = None
         self._now_ms = now_ms
         self._admitting = True
-        # Decisions of transactions that ended in this batch.
-        self._ended: dict[str, Decided] = {}
-        self._rows: dict[str, list[tuple[Any, ...]]] = {
-            sql: []
-            for sql in (
-                _INSERT_RECORD,
-                _INSERT_TRANSACTION,
-                _INSERT_KEY,
-                _COMMIT,
-                _ABORT,
-                _PARK,
-                _END,
-                _INSERT_PARKING,
-                _INSERT_RESOLUTION,
-                _DELETE_RESOLUTION,
-            )
-        }
+        self._new: dict[str, Begun] = {}
+        # Transactions that ended or were settled in this batch, and when they ended.
+        self._ended: dict[str, tuple[OpenTransaction, int]] = {}
+        # The last word of the batch: on how many steps are parked, and on each resolution.
+        self._parked: dict[str, int] = {}
+        self._resolutions: dict[tuple[str, str], tuple[int, bool] | None] = {}
 
     def apply(self, request: AppendRequest, *, admitting: bool = True) -> list[AppendResult]:
         """Apply one request; returns a result for each record. Without `admitting`, none begins."""
@@ -198,13 +130,17 @@ class Batch:
                 results.append(_HANDLERS[type(record)](self, record))
         return results
 
-    def flush(self) -> None:
-        """Write the collected rows inside the caller's transaction."""
-        for sql, rows in self._rows.items():
-            if rows:
-                self._connection.executemany(sql, rows)
-                rows.clear()
-        self._index.flush(self._connection)
+    def finish(self) -> None:
+        """Complete the changes, after the last request."""
+        changes = self._changes
+        changes.parked = [(steps, txn) for txn, steps in self._parked.items()]
+        for key, resolution in self._resolutions.items():
+            if resolution is None:
+                changes.settled.append(key)
+            else:
+                changes.resolutions.append((*key, *resolution))
+        changes.facets = self._index.take_new()
+        changes.meta.append(("last_record", self.last_record))
 
     def _begun(self, record: Begun) -> AppendResult:
         """Begin a transaction, unless its key is bound to another one."""
@@ -265,18 +201,13 @@ class Batch:
         if transaction.decided is None:
             return UNKNOWN
         if transaction.parked:
-            self._rows[_PARK].append((0, record.transaction))
+            transaction.parked = {}
+            self._parked[record.transaction] = 0
         committed = transaction.decided.decision is Decision.COMMIT
         state = State.COMMITTED if committed else State.ABORTED
-        self._rows[_END].append(
-            (
-                state.value,
-                self._store(record),
-                ended_at_ms(record, self._now_ms),
-                record.transaction,
-            )
-        )
-        self._ended[record.transaction] = transaction.decided
+        ended_ms = ended_at_ms(record, self._now_ms)
+        self._changes.ended.append((state.value, self._store(record), ended_ms, record.transaction))
+        self._ended[record.transaction] = transaction, ended_ms
         del self._open[record.transaction]
         if transaction.unsettled:
             self._unsettled[record.transaction] = transaction
@@ -302,7 +233,7 @@ class Batch:
         if record.code:
             transaction.parked[record.step] = record
         self._store_parking(transaction, record)
-        self._rows[_PARK].append((len(transaction.parked), record.transaction))
+        self._parked[record.transaction] = len(transaction.parked)
         return STORED
 
     def _resolve(self, record: Resolved) -> AppendResult:
@@ -327,12 +258,10 @@ class Batch:
         ):
             return REFUSED
         del transaction.parked[record.step]
-        transaction.resolved = {**(transaction.resolved or {}), record.step: record.awaited}
+        transaction.resolved = {**(transaction.resolved or {}), record.step: record}
         sequence = self._store_parking(transaction, record)
-        self._rows[_PARK].append((len(transaction.parked), record.transaction))
-        self._rows[_INSERT_RESOLUTION].append(
-            (record.transaction, record.step, sequence, record.awaited)
-        )
+        self._parked[record.transaction] = len(transaction.parked)
+        self._resolutions[record.transaction, record.step] = sequence, record.awaited
         self._store_act(
             Act(
                 record.transaction,
@@ -352,9 +281,13 @@ class Batch:
             return STORED
         del transaction.resolved[record.step]
         self._store_parking(transaction, record)
-        self._rows[_DELETE_RESOLUTION].append((record.transaction, record.step))
-        if not transaction.unsettled:
-            self._unsettled.pop(record.transaction, None)
+        txn = record.transaction
+        self._resolutions[txn, record.step] = None
+        if txn in self._unsettled:
+            if txn not in self._ended:
+                self._ended[txn] = transaction, self._stored[txn].ended_ms
+            if not transaction.unsettled:
+                del self._unsettled[txn]
         return STORED
 
     def _act(self, record: Act) -> AppendResult:
@@ -362,27 +295,26 @@ class Batch:
         transaction = self._open.get(record.transaction) or self._unsettled.get(record.transaction)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED
-        self.flush()
-        if not is_stored(self._connection, record):
+        if record not in self._acts:
             self._store_parking(transaction, record)
             self._store_act(record)
         return STORED
 
     def _store_parking(self, transaction: OpenTransaction, record: Parked | Resolved | Act) -> int:
         sequence = transaction.last_sequence = self._store(record)
-        self._rows[_INSERT_PARKING].append((record.transaction, sequence))
+        self._changes.parkings.append((record.transaction, sequence))
         return sequence
 
     def _store_act(self, act: Act) -> None:
-        # Written at once: the next action's number follows from it. Actions are rare.
-        self.flush()
-        self._connection.execute(INSERT_ACT, act_row(self._connection, act, self._now_ms))
+        self._last_act += 1
+        self._acts.append(act)
+        self._changes.acts.append(act_row(self._last_act, act, self._now_ms))
 
     def _store(self, record: Record) -> int:
         self.last_record += 1
         number, crc, data = encode_record(self.last_record, self._now_ms, record)
-        # As bytearrays, for which Python's sqlite3 does not look for an adapter first
-        self._rows[_INSERT_RECORD].append((number, crc, bytearray(data)))
+        # As bytearrays, which SQLite's binding takes faster than bytes
+        self._changes.records.append((number, crc, bytearray(data), record.transaction))
         return self.last_record
 
     def _store_begun(self, record: Begun) -> None:
@@ -390,11 +322,11 @@ class Batch:
         sequence = self._store(record)
         if self.oldest_begun is None or txn < self.oldest_begun:
             self.oldest_begun = txn
-        self._bound[record.key] = txn
+        self._bound[record.key], self._new[txn] = txn, record
         self._open[txn] = OpenTransaction(partition, sequence)
         self._index.add(saga_term(record.saga), txn)
-        self._rows[_INSERT_KEY].append((bytearray(digest_of_key(record.key)), sequence))
-        self._rows[_INSERT_TRANSACTION].append(
+        self._changes.keys.append((bytearray(digest_of_key(record.key)), sequence, txn))
+        self._changes.begun.append(
             (
                 txn,
                 record.key,
@@ -412,7 +344,7 @@ class Batch:
         sequence = transaction.last_sequence = self._store(record)
         transaction.decided = record
         if record.decision is Decision.COMMIT:
-            self._rows[_COMMIT].append(
+            self._changes.committed.append(
                 (
                     State.COMMITTING.value,
                     sequence,
@@ -423,7 +355,7 @@ class Batch:
             )
             self._index.add(COMMITTED, record.transaction)
         else:
-            self._rows[_ABORT].append(
+            self._changes.aborted.append(
                 (
                     State.ABORTING.value,
                     sequence,
@@ -452,20 +384,27 @@ class Batch:
         )
         return AppendResult(AppendStatus.BOUND if fits else AppendStatus.CONFLICT, stored=stored)
 
-    def _ended_decision(self, transaction: str) -> Decided | None:
-        if transaction in self._ended:
-            return self._ended[transaction]
-        row = self._connection.execute(
-            "SELECT r.data FROM transactions t JOIN records r ON r.sequence = t.decided_sequence "
-            "WHERE t.txn = ?",
-            (transaction,),
-        ).fetchone()
-        return None if row is None else as_decided(row[0])
+    def _ended_decision(self, txn: str) -> Decided | None:
+        if txn in self._ended:
+            return self._ended[txn][0].decided
+        stored = self._stored.get(txn)
+        return None if stored is None else stored.decided
 
-    def _load(self, transaction: str) -> StoredTransaction:
-        self.flush()
-        (stored,) = load_stored(self._connection, [transaction])
-        return stored
+    def _load(self, txn: str) -> StoredTransaction:
+        """A transaction that a key is bound to, with what the batch has changed so far."""
+        transaction, ended_ms = self._ended.get(txn) or (self._open.get(txn), 0)
+        if transaction is None:
+            return self._stored[txn]
+        decided = transaction.decided
+        return StoredTransaction(
+            self._new.get(txn) or self._stored[txn].begun,
+            _STATES[decided.decision, txn in self._ended] if decided else State.PREPARING,
+            decided,
+            ended_ms,
+            list(transaction.parked.values()),
+            transaction.recoveries,
+            list((transaction.resolved or {}).values()),
+        )
 
 
 # Plain functions, since a table of bound methods would form a reference cycle: the batch, with all
@@ -479,6 +418,12 @@ _HANDLERS: Final[Mapping[type, Callable[[Batch, Any], AppendResult]]] = {
     Resolved: Batch._resolve,  # noqa: SLF001
     Act: Batch._act,  # noqa: SLF001
 }
+
+
+def act_row(number: int, act: Act, now_ms: int) -> Columns:
+    """The row that stores an operator action under a number."""
+    _, crc, data = encode_record(number, now_ms, act)
+    return number, act.transaction, now_ms, crc, data
 
 
 def ended_at_ms(record: Ended, now_ms: int) -> int:

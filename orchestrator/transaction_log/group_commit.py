@@ -6,13 +6,13 @@ An append that arrives while nothing is being written starts at once.
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX, Writer
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -108,7 +108,9 @@ class LogWriter:
         if not self._busy and (self._next.jobs or self._next.requests):
             group, self._next = self._next, _Group()
             self._busy = True
-            self._writer.run(partial(self._write, group), self._answer, short=group.short)
+            # A turn that may wait for a server must not hold up the event loop.
+            short = group.short and not self._store.tables.is_remote
+            self._writer.run(partial(self._write, group), self._answer, short=short)
 
     def _write(self, group: _Group) -> list[tuple[asyncio.Future[Any], Any]]:
         answers: list[tuple[asyncio.Future[Any], Any]] = [
@@ -150,9 +152,7 @@ def _unless_full(work: Callable[[], Any]) -> Any:
     """
     try:
         return work()
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
-            raise
+    except StoreFullError as error:
         log_event("disk_full", level="ERROR", code=ErrorCode.UNREACHABLE, message=str(error))
         return IndefiniteError(
             ErrorCode.UNREACHABLE, "the transaction log's disk is full: make room"

@@ -13,12 +13,12 @@ import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.place import Place
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.storage.data_directory import DataDirectory
     from raytx.orchestrator.transaction_log.queries import TransactionQuery
     from raytx.orchestrator.transaction_log.reader import LogReader
 
@@ -37,9 +37,9 @@ def names_of(app: App) -> Names:
     return Names({saga.name for saga in app.sagas}, list(app.by_service))
 
 
-def deployed_names(directory: DataDirectory) -> Names:
+def deployed_names(place: Place) -> Names:
     """The names of the app that runs on a data directory, or ran there last."""
-    record = directory.record()
+    record = place.record()
     if record is None:
         return Names(None, None)
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)

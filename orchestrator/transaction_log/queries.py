@@ -18,11 +18,10 @@ from raytx.orchestrator.core.ids import is_id, oldest_id
 from raytx.orchestrator.core.records import Parked, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import is_encodable
-from raytx.orchestrator.storage.log_rows import bound_to, load_parked
+from raytx.orchestrator.storage.log_rows import AFTER_HEX, BUCKET_DIGITS, bound_to, load_parked
+from raytx.orchestrator.storage.tables import Snapshot, Sql
 from raytx.orchestrator.transaction_log.time_index import (
     ABORTED,
-    AFTER_HEX,
-    BUCKET_DIGITS,
     COMMITTED,
     buckets_with,
     code_term,
@@ -31,7 +30,6 @@ from raytx.orchestrator.transaction_log.time_index import (
 )
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Iterator, Mapping, Sequence
 
 LIMIT_MAX = 10_000
@@ -73,8 +71,8 @@ UNFINISHED_MS = 60_000
 PARKED_MAX = 1_000
 _COUNTS = """
 SELECT COUNT(*),
-    COALESCE(SUM(decided_ms = 0 AND deadline_ms < :overdue AND parked = 0), 0),
-    COALESCE(SUM(decided_ms > 0 AND decided_ms < :unfinished AND parked = 0), 0),
+    COUNT(CASE WHEN decided_ms = 0 AND deadline_ms < ? AND parked = 0 THEN 1 END),
+    COUNT(CASE WHEN decided_ms > 0 AND decided_ms < ? AND parked = 0 THEN 1 END),
     MIN(CASE WHEN decided_ms > 0 AND parked = 0 THEN decided_ms END)
 FROM transactions WHERE ended_sequence = 0"""
 
@@ -160,7 +158,7 @@ class Backlog(NamedTuple):
 NO_BACKLOG = Backlog()
 
 
-def find(connection: sqlite3.Connection, query: TransactionQuery) -> list[TransactionSummary]:
+def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
     """Find the newest transactions that match a query.
 
     Raises:
@@ -172,81 +170,77 @@ def find(connection: sqlite3.Connection, query: TransactionQuery) -> list[Transa
         )
     terms = _index_terms(query)
     sources = [
-        _rows_by_index(connection, query, conditions, terms)
+        _rows_by_index(sql, query, conditions, terms)
         if terms
-        else _rows(connection, conditions + _between(*_bounds(query)), query.limit)
-        for conditions in _alternatives(connection, query)
+        else _rows(sql, conditions + _between(*_bounds(query)), query.limit)
+        for conditions in _alternatives(sql, query)
     ]
     if query.parked is not False and (query.code or query.service):
-        sources.append(_parked_rows(connection, query, []))
+        sources.append(_parked_rows(sql, query, []))
     newest = merge(*sources, key=_id, reverse=True)
     rows = islice((next(same) for _, same in groupby(newest, _id)), query.limit)
-    return [summary_of(row, _parked_of(connection, row)) for row in rows]
+    return [summary_of(row, _parked_of(sql, row)) for row in rows]
 
 
-def lookup(
-    connection: sqlite3.Connection, transaction: str, query: TransactionQuery
-) -> TransactionSummary | None:
+def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> TransactionSummary | None:
     """Find one transaction, if it matches the query.
 
     Raises:
         DefiniteError: E_INVALID_INPUT, naming the field.
     """
     only: Conditions = [("txn = ?", [transaction])]
-    for conditions in _alternatives(connection, query):
-        for row in _rows(connection, conditions + _between(*_bounds(query)) + only, 1):
-            return summary_of(row, _parked_of(connection, row))
+    for conditions in _alternatives(sql, query):
+        for row in _rows(sql, conditions + _between(*_bounds(query)) + only, 1):
+            return summary_of(row, _parked_of(sql, row))
     if query.parked is not False and (query.code or query.service):
-        for row in _parked_rows(connection, query, only):
-            return summary_of(row, _parked_of(connection, row))
+        for row in _parked_rows(sql, query, only):
+            return summary_of(row, _parked_of(sql, row))
     return None
 
 
-def named(connection: sqlite3.Connection, text: str) -> list[str]:
+def named(sql: Snapshot, text: str) -> list[str]:
     """Find the transactions that a text identifies, the newest first; at most `NAMED_MAX`.
 
     Args:
-        connection: of the log.
+        sql: reads the log.
         text: an id in any letter case, an idempotency key, a business key, or the beginning of an
             id.
     """
     if not is_encodable(text):
         return []
     digits = text.strip().lower()
-    if is_id(digits) and _ids(connection, "txn = ?", digits):
+    if is_id(digits) and _ids(sql, "txn = ?", digits):
         return [digits]
     keys = _spellings(text)
     found = {
-        *bound_to(connection, keys).values(),
-        *(txn for key in keys for txn in _ids(connection, _BUSINESS_KEY, key)),
+        *bound_to(sql, keys).values(),
+        *(txn for key in keys for txn in _ids(sql, _BUSINESS_KEY, key)),
     }
     if not found and len(digits) >= BEGINNING_MIN:
-        return _ids(connection, "txn >= ? AND txn < ?", digits, digits + AFTER_HEX)
+        return _ids(sql, "txn >= ? AND txn < ?", digits, digits + AFTER_HEX)
     return sorted(found, reverse=True)[:NAMED_MAX]
 
 
-def counts_of(connection: sqlite3.Connection) -> dict[str, int]:
+def counts_of(sql: Sql) -> dict[str, int]:
     """Count the transactions in each state.
 
     Args:
-        connection: to a transaction log.
+        sql: reads the log.
     """
-    rows = connection.execute("SELECT state, COUNT(*) FROM transactions GROUP BY state")
+    rows = sql.rows("SELECT state, COUNT(*) FROM transactions GROUP BY state")
     return dict.fromkeys(STATES, 0) | {State(state).name.lower(): count for state, count in rows}
 
 
-def backlog_of(connection: sqlite3.Connection, now_ms: int) -> Backlog:
+def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
     """Count the open transactions, and those that are late.
 
     Args:
-        connection: to a transaction log.
+        sql: reads the log.
         now_ms: Unix ms.
     """
-    found = connection.execute(
-        _COUNTS, {"overdue": now_ms - OVERDUE_MS, "unfinished": now_ms - UNFINISHED_MS}
-    ).fetchone()
+    (found,) = sql.rows(_COUNTS, (now_ms - OVERDUE_MS, now_ms - UNFINISHED_MS))
     count, overdue, unfinished, oldest_ms = found
-    parked = find(connection, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
+    parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
     by_cause = Counter(
         (step.service, step.code) for one in parked[:PARKED_MAX] for step in one.parked_steps
     )
@@ -270,10 +264,10 @@ def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
     return f"{len(found)} or more" if len(found) >= limit else str(len(found))
 
 
-def _ids(connection: sqlite3.Connection, condition: str, *values: str) -> list[str]:
+def _ids(sql: Snapshot, condition: str, *values: str) -> list[str]:
     return [
         txn
-        for (txn,) in connection.execute(
+        for (txn,) in sql.rows(
             f"SELECT txn FROM transactions WHERE {condition} ORDER BY txn DESC LIMIT ?",  # noqa: S608 - constant conditions
             (*values, NAMED_MAX),
         )
@@ -291,26 +285,23 @@ def _id(row: Row) -> str:
     return str(row[0])
 
 
-def _rows(connection: sqlite3.Connection, conditions: Conditions, limit: int) -> Iterator[Row]:
-    where = f"WHERE {' AND '.join(sql for sql, _ in conditions)} " if conditions else ""
+def _rows(sql: Snapshot, conditions: Conditions, limit: int | None) -> Iterator[Row]:
+    where = f"WHERE {' AND '.join(text for text, _ in conditions)} " if conditions else ""
     values = [value for _, values in conditions for value in values]
-    yield from connection.execute(
-        f"SELECT {COLUMNS} FROM transactions {where}ORDER BY txn DESC LIMIT ?",  # noqa: S608 - constant conditions
-        [*values, limit],
-    )
+    query = f"SELECT {COLUMNS} FROM transactions {where}ORDER BY txn DESC"  # noqa: S608 - constant conditions
+    if limit is None:
+        return sql.stream(query, values)
+    return iter(sql.rows(f"{query} LIMIT ?", [*values, limit]))
 
 
 def _rows_by_index(
-    connection: sqlite3.Connection,
-    query: TransactionQuery,
-    conditions: Conditions,
-    terms: list[str],
+    sql: Snapshot, query: TransactionQuery, conditions: Conditions, terms: list[str]
 ) -> Iterator[Row]:
     """Search the time buckets that have all terms, from the newest one."""
     oldest, below = _bounds(query)
-    for bucket in buckets_with(connection, terms, min(below, "f" * BUCKET_DIGITS), oldest):
+    for bucket in buckets_with(sql, terms, min(below, "f" * BUCKET_DIGITS), oldest):
         within = _between(max(oldest, bucket), min(below, bucket + AFTER_HEX))
-        yield from _rows(connection, conditions + within, query.limit)
+        yield from _rows(sql, conditions + within, query.limit)
 
 
 def _bounds(query: TransactionQuery) -> tuple[str, str]:
@@ -339,13 +330,13 @@ def _index_terms(query: TransactionQuery) -> list[str]:
     return terms + [state for state in (COMMITTED, ABORTED) if state == query.state]
 
 
-def _alternatives(connection: sqlite3.Connection, query: TransactionQuery) -> list[Conditions]:
+def _alternatives(sql: Snapshot, query: TransactionQuery) -> list[Conditions]:
     """The query's conditions, once for each index that finds some of its rows."""
     conditions = _conditions(query)
     if not query.key:
         return [conditions]
     keys = _spellings(query.key)
-    bound = bound_to(connection, keys)
+    bound = bound_to(sql, keys)
     return [
         [*conditions, one]
         for key in keys
@@ -353,32 +344,30 @@ def _alternatives(connection: sqlite3.Connection, query: TransactionQuery) -> li
     ]
 
 
-def _parked_rows(
-    connection: sqlite3.Connection, query: TransactionQuery, only: Conditions
-) -> Iterator[Row]:
+def _parked_rows(sql: Snapshot, query: TransactionQuery, only: Conditions) -> Iterator[Row]:
     """Transactions with a parked step of the query's code and service: all parked ones are read."""
     plain = msgspec.structs.replace(query, code=None, service=None, parked=True)
-    for conditions in _alternatives(connection, plain):
-        for row in _rows(connection, conditions + _between(*_bounds(plain)) + only, -1):
+    for conditions in _alternatives(sql, plain):
+        for row in _rows(sql, conditions + _between(*_bounds(plain)) + only, None):
             if any(
                 query.code in (None, "", one.code) and query.service in (None, "", one.service)
-                for one in _parked_of(connection, row)
+                for one in _parked_of(sql, row)
             ):
                 yield row
 
 
-def _parked_of(connection: sqlite3.Connection, row: Row) -> list[Parked]:
-    return list(load_parked(connection, row[0]).values()) if row[-1] > 0 else []
+def _parked_of(sql: Snapshot, row: Row) -> list[Parked]:
+    return list(load_parked(sql, row[0]).values()) if row[-1] > 0 else []
 
 
 def _conditions(query: TransactionQuery) -> Conditions:
     conditions: Conditions = [
-        (sql, [getattr(query, name)]) for name, sql in _CONDITIONS.items() if getattr(query, name)
+        (text, [getattr(query, name)]) for name, text in _CONDITIONS.items() if getattr(query, name)
     ]
     if query.parked is not None:
         conditions.append(("parked > 0" if query.parked else "parked = 0", []))
     if query.state:
-        conditions += [(sql, []) for sql in _state_conditions(query.state)]
+        conditions += [(text, []) for text in _state_conditions(query.state)]
     return conditions
 
 

@@ -1,6 +1,6 @@
 """Read the transaction log, with or without a running deployment.
 
-`LogReader` reads one consistent snapshot and takes no lock; `LogFollower` reads new records as they
+`LogReader` reads one consistent snapshot; `LogFollower` reads new records as they
 become durable; `wait_until_finished` waits until no transaction is open.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import closing
-from pathlib import Path
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -18,17 +18,16 @@ from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.records import Pauses, Record, Resolved, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.log_rows import (
-    LOG_KIND,
-    LOG_MIGRATIONS,
+    StoredAct,
     bound_to,
     decode_record,
+    load_pauses,
     load_stored,
     parking_rows,
+    stored_act,
 )
-from raytx.orchestrator.storage.sqlite.database import open_reader, refused
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.migrations import check_readable
-from raytx.orchestrator.transaction_log.operator_acts import StoredAct, load_acts, load_pauses
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.tables import Snapshot
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
     Backlog,
@@ -48,11 +47,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import Self
 
-    from raytx.orchestrator.storage.sqlite.disk import Files
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
-# Another process writes the file, so there is no event to wait for; a look takes some 50
-# microseconds.
+# Another process writes the log, so there is no event to wait for.
 POLL_S = 0.1
 FINISHED_POLL_S = 0.05
 
@@ -69,23 +66,14 @@ class LogReader:
     """One snapshot of a transaction log.
 
     Args:
-        path: of the log's database.
-        files: the disk.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or not a transaction log.
+        snapshot: from `Place.read_log`; the reader closes it.
     """
 
-    def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
-        self._connection = open_reader(path, files)
-        meta = dict(self._connection.execute("SELECT name, value FROM meta").fetchall())
-        if meta.get("kind") != LOG_KIND:
-            self._connection.close()
-            raise refused(path, f"it is not a transaction log but {meta.get('kind')!r}")
-        check_readable(self._connection, path, LOG_MIGRATIONS)
-        self.uuid: str = meta["uuid"]
-        self.watermark_ms: int = meta["watermark_ms"]
-        self.last_record: int = meta["last_record"]
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._sql = snapshot
+        self.uuid: str = snapshot.meta["uuid"]
+        self.watermark_ms: int = snapshot.meta["watermark_ms"]
+        self.last_record: int = snapshot.meta["last_record"]
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
         """Find the newest transactions that match a query.
@@ -93,11 +81,11 @@ class LogReader:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
         """
-        return find(self._connection, query)
+        return find(self._sql, query)
 
     def named(self, text: str) -> list[str]:
         """Find the transactions that a text identifies: an id, its beginning, or a key."""
-        return named(self._connection, text)
+        return named(self._sql, text)
 
     def identify(self, text: str, field: str = "transaction") -> str:
         """Find the one transaction that a text identifies; a complete id need not be in the log.
@@ -126,34 +114,30 @@ class LogReader:
 
     def names(self, kind: str) -> list[str]:
         """All names of a kind ("saga", "code" or "service") that the log's transactions have."""
-        return names_seen(self._connection, kind)
+        return names_seen(self._sql, kind)
 
     def iterate(self) -> Iterator[TransactionSummary]:
         """All transactions in the order of their ids; the memory used does not grow with them."""
-        cursor = self._connection.execute(f"SELECT {COLUMNS} FROM transactions ORDER BY txn")  # noqa: S608 - constant
-        while rows := cursor.fetchmany(1_000):
-            yield from map(summary_of, rows)
+        return map(summary_of, self._sql.stream(f"SELECT {COLUMNS} FROM transactions ORDER BY txn"))  # noqa: S608 - constant
 
     def stored(self, transaction: str) -> StoredTransaction | None:
         """A transaction by its id; None where the log does not know it."""
-        found = load_stored(self._connection, [transaction])
+        found = load_stored(self._sql, [transaction])
         return found[0] if found else None
 
     def by_key(self, key: str) -> StoredTransaction | None:
         """The transaction that an idempotency key is bound to; None where it is free."""
-        transaction = bound_to(self._connection, [key]).get(key)
+        transaction = bound_to(self._sql, [key]).get(key)
         return None if transaction is None else self.stored(transaction)
 
     def load(self, keys: Sequence[str], transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these idempotency keys or ids, in no particular order."""
-        return load_stored(
-            self._connection, list({*transactions, *bound_to(self._connection, keys).values()})
-        )
+        return load_stored(self._sql, list({*transactions, *bound_to(self._sql, keys).values()}))
 
     def history(self, transaction: str) -> list[StoredRecord]:
         """All records of a transaction, in the order in which they became durable."""
-        rows = parking_rows(self._connection, transaction)
-        rows += self._connection.execute(
+        rows = parking_rows(self._sql, transaction)
+        rows += self._sql.rows(
             "SELECT r.sequence, r.data FROM transactions t JOIN records r "
             "ON r.sequence IN (t.begun_sequence, t.decided_sequence, t.ended_sequence) "
             "WHERE t.txn = ?",
@@ -166,17 +150,25 @@ class LogReader:
         return history
 
     def acts(self, transaction: str | None = None, limit: int = 100) -> list[StoredAct]:
-        """What operators did, the newest first; see `load_acts`."""
-        return load_acts(self._connection, transaction, limit)
+        """What operators did, the newest first.
+
+        Args:
+            transaction: only to this one; "" = pauses and resumptions; None = all.
+            limit: at most so many; -1 = all.
+        """
+        where, values = ("", []) if transaction is None else ("WHERE txn = ? ", [transaction])
+        query = f"SELECT number, data FROM acts {where}ORDER BY number DESC"  # noqa: S608 - constant terms
+        rows = self._sql.stream(query, values)
+        return [stored_act(*row) for row in islice(rows, None if limit < 0 else limit)]
 
     def pauses(self) -> Pauses:
         """The sagas and services that are paused."""
-        return load_pauses(self._connection)
+        return load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
 
     def resolved(self) -> dict[str, list[Resolved]]:
         """By transaction, the steps that an operator resolved while no ledger agrees."""
         found: dict[str, list[Resolved]] = {}
-        for (data,) in self._connection.execute(
+        for (data,) in self._sql.rows(
             "SELECT r.data FROM resolutions s JOIN records r ON r.sequence = s.sequence "
             "ORDER BY s.sequence"
         ):
@@ -191,15 +183,11 @@ class LogReader:
         Raises:
             ValueError: a record cannot be read; `verify` says which.
         """
-        cursor = self._connection.execute("SELECT sequence, data FROM records ORDER BY sequence")
-        while rows := cursor.fetchmany(1_000):
-            for sequence, data in rows:
-                envelope = decode_record(data)
-                yield StoredRecord(sequence, envelope.at_ms, envelope.record)
+        return self.records_after(0)
 
     def records_after(self, sequence: int) -> Iterator[StoredRecord]:
         """The records after a sequence, in the order in which they became durable."""
-        for found, data in self._connection.execute(
+        for found, data in self._sql.stream(
             "SELECT sequence, data FROM records WHERE sequence > ? ORDER BY sequence", (sequence,)
         ):
             envelope = decode_record(data)
@@ -209,37 +197,31 @@ class LogReader:
         self, transaction: str, query: TransactionQuery | None = None
     ) -> TransactionSummary | None:
         """One transaction; None where the log does not know it, or it does not match the query."""
-        return lookup(self._connection, transaction, query or TransactionQuery())
+        return lookup(self._sql, transaction, query or TransactionQuery())
 
     def renew(self) -> bool:
         """Take a new snapshot; returns whether records have become durable since the last one."""
-        self._connection.execute("COMMIT")
-        self._connection.execute("BEGIN")
-        (last,) = self._connection.execute(
-            "SELECT value FROM meta WHERE name = 'last_record'"
-        ).fetchone()
+        self._sql.renew()
+        last = self._sql.meta["last_record"]
         grown = bool(last != self.last_record)
         self.last_record = last
         return grown
 
     def epochs(self) -> dict[int, int]:
         """The epoch of every partition that a shard has ever taken."""
-        return dict(self._connection.execute("SELECT partition, epoch FROM partitions").fetchall())
+        return dict(self._sql.rows("SELECT partition, epoch FROM partitions"))
 
     def verify(self) -> list[str]:
         """Find what is wrong with the log, the first problems first; it reads every record."""
-        return problems(self._connection)
+        return problems(self._sql)
 
     def counts(self) -> dict[str, int]:
         """How many transactions are in each state."""
-        return counts_of(self._connection)
+        return counts_of(self._sql)
 
     def open_count(self) -> int:
         """How many transactions have not ended; it reads only those."""
-        row = self._connection.execute(
-            "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0"
-        ).fetchone()
-        return int(row[0])
+        return int(self._sql.value("SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0"))
 
     def backlog(self, now_ms: int) -> Backlog:
         """Count the open transactions, and those that are late.
@@ -247,11 +229,11 @@ class LogReader:
         Args:
             now_ms: Unix ms.
         """
-        return backlog_of(self._connection, now_ms)
+        return backlog_of(self._sql, now_ms)
 
     def close(self) -> None:
         """Close the snapshot."""
-        self._connection.close()
+        self._sql.close()
 
 
 Change = tuple[StoredRecord, TransactionSummary]
@@ -261,16 +243,11 @@ class LogFollower:
     """Reads the records that become durable from now on.
 
     Args:
-        path: of the log's database.
-        files: the disk.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or not a transaction log of this program.
+        snapshot: from `Place.read_log`; the follower closes it.
     """
 
-    def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
-        self._path, self._files = path, files
-        self._open()
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._reader = LogReader(snapshot)
         self._sequence = self._reader.last_record
 
     def __enter__(self) -> Self:
@@ -322,31 +299,19 @@ class LogFollower:
         end_s = None if limit_s is None else time.monotonic() + limit_s
         # Never set: it only waits.
         pause = threading.Event()
-        self._renewed()
+        self._reader.renew()
         yield
         while end_s is None or time.monotonic() < end_s:
             pause.wait(POLL_S if end_s is None else min(POLL_S, max(end_s - time.monotonic(), 0)))
-            if self._renewed():
+            if self._reader.renew():
                 yield
 
-    def _renewed(self) -> bool:
-        """Take a new snapshot; returns whether the log has grown or another file replaced it."""
-        if self._files.identity(self._path) != self._identity:
-            self._reader.close()
-            self._open()
-            return True
-        return self._reader.renew()
 
-    def _open(self) -> None:
-        self._identity = self._files.identity(self._path)
-        self._reader = LogReader(self._path, self._files)
-
-
-def wait_until_finished(path: Path, limit_s: float, *, since_ms: int = 0) -> bool:
+def wait_until_finished(place: Place, limit_s: float, *, since_ms: int = 0) -> bool:
     """Wait until no transaction is open except parked ones.
 
     Args:
-        path: of the log's database.
+        place: of the deployment.
         limit_s: give up after so many seconds.
         since_ms: only transactions begun since then, Unix ms.
 
@@ -358,7 +323,7 @@ def wait_until_finished(path: Path, limit_s: float, *, since_ms: int = 0) -> boo
     # Never set: it only waits.
     pause = threading.Event()
     while True:
-        with closing(LogReader(path)) as reader:
+        with closing(LogReader(place.read_log())) as reader:
             if not reader.find(query):
                 return True
         if time.monotonic() >= until_s:

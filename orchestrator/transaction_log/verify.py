@@ -8,7 +8,8 @@ there must belong to a known transaction.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from itertools import islice
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -24,11 +25,8 @@ from raytx.orchestrator.core.records import (
     Resolved,
     State,
 )
-from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key, is_whole, select_in
-from raytx.orchestrator.transaction_log.operator_acts import act_problems
-
-if TYPE_CHECKING:
-    import sqlite3
+from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key, is_whole, stored_act
+from raytx.orchestrator.storage.tables import Snapshot
 
 PROBLEMS_MAX = 100
 _CHUNK = 1_000
@@ -48,15 +46,15 @@ class _Row(NamedTuple):
     ended_sequence: int
 
 
-def problems(connection: sqlite3.Connection) -> list[str]:
+def problems(sql: Snapshot) -> list[str]:
     """Find what is wrong, the first problems first; at most a hundred, none = the log is right."""
-    return _Verification(connection).run()
+    return _Verification(sql).run()
 
 
 class _Verification:
-    def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
-        self._meta = dict(connection.execute("SELECT name, value FROM meta").fetchall())
+    def __init__(self, sql: Snapshot) -> None:
+        self._sql = sql
+        self._meta = sql.meta
         self._base: int = self._meta["base_sequence"]
         self._oldest = oldest_id(self._meta["watermark_ms"])
         self._found: list[str] = []
@@ -73,10 +71,8 @@ class _Verification:
 
     def run(self) -> list[str]:
         expected = self._base
-        cursor = self._connection.execute(
-            "SELECT sequence, crc, data FROM records ORDER BY sequence"
-        )
-        while (rows := cursor.fetchmany(_CHUNK)) and len(self._found) < PROBLEMS_MAX:
+        records = self._sql.stream("SELECT sequence, crc, data FROM records ORDER BY sequence")
+        while (rows := list(islice(records, _CHUNK))) and len(self._found) < PROBLEMS_MAX:
             expected = self._contiguous(rows, expected)
             decoded = [(row[0], self._decode(*row)) for row in rows]
             self._check_chunk(
@@ -88,7 +84,7 @@ class _Verification:
                     f"records {expected} to {self._meta['last_record']} are missing at the end"
                 )
             self._check_counts()
-            self._found += act_problems(self._connection)
+            self._found += _act_problems(self._sql)
         return self._found[:PROBLEMS_MAX]
 
     def _contiguous(self, rows: list[tuple[Any, ...]], expected: int) -> int:
@@ -114,8 +110,7 @@ class _Verification:
         ids = list(dict.fromkeys(record.transaction for _, record in records))
         rows = {
             row[0]: _Row(*row)
-            for row in select_in(
-                self._connection,
+            for row in self._sql.rows_in(
                 "SELECT txn, key, begun_sequence, state, decided_sequence, code, ended_sequence "
                 "FROM transactions WHERE txn IN",
                 ids,
@@ -134,8 +129,7 @@ class _Verification:
 
     def _keys(self, keys: list[str]) -> dict[bytes, int]:
         return dict(
-            select_in(
-                self._connection,
+            self._sql.rows_in(
                 "SELECT digest, begun_sequence FROM keys WHERE digest IN",
                 [digest_of_key(key) for key in keys],
             )
@@ -162,21 +156,19 @@ class _Verification:
 
     def _check_counts(self) -> None:
         """Compare counts: every record has exactly one index row, so one row more has no record."""
-        for kinds, sql in (
+        for kinds, query in (
             ((Begun,), "SELECT COUNT(*) FROM transactions"),
             ((Decided,), "SELECT COUNT(*) FROM transactions WHERE decided_sequence > 0"),
             ((Ended,), "SELECT COUNT(*) FROM transactions WHERE ended_sequence > 0"),
             ((Parked, Resolved, Act), "SELECT COUNT(*) FROM parkings"),
         ):
-            (rows,) = self._connection.execute(sql).fetchone()
+            rows = self._sql.value(query)
             held = sum(self._counts[kind] for kind in kinds)
             if rows != held:
                 self._report(
                     f"the index has {rows} {kinds[0].__name__} records, the log holds {held}"
                 )
-        for txn, step, sequence in self._connection.execute(
-            "SELECT txn, step, sequence FROM resolutions"
-        ):
+        for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):
             if self._resolved.get(sequence) != (txn, step):
                 self._report(
                     f"the index says that record {sequence} resolves step {step!r} of {txn}; it "
@@ -185,6 +177,22 @@ class _Verification:
 
     def _report(self, problem: str) -> None:
         self._found.append(problem)
+
+
+def _act_problems(sql: Snapshot) -> list[str]:
+    """Find gaps in the numbers, wrong checksums and a wrong index; returns a text for each."""
+    found, expected = [], None
+    for number, txn, crc, data in sql.stream(
+        "SELECT number, txn, crc, data FROM acts ORDER BY number"
+    ):
+        if expected is not None and number != expected:
+            found.append(f"acts {expected} to {number - 1} are missing")
+        expected = number + 1
+        if not is_whole(number, crc, data):
+            found.append(f"act {number} is damaged: its checksum does not fit")
+        elif stored_act(number, data).act.transaction != txn:
+            found.append(f"act {number} is of another transaction than the index says")
+    return found
 
 
 def _check_begun(sequence: int, record: Begun, row: _Row, keys: dict[bytes, int]) -> str:

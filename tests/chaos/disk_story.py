@@ -23,6 +23,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed
 from raytx.orchestrator.transaction_log.reader import LogReader
 from unit.storage.disk_bench import (
@@ -185,7 +186,7 @@ def with_frequent_checkpoints(store: Any) -> Any:
 
 
 def _database(store: Any) -> Any:
-    return getattr(store, "database", None) or store._database
+    return getattr(store, "database", None) or store.tables.database
 
 
 def state_of(store: Any) -> State:
@@ -288,7 +289,7 @@ def _purge(store: Store, watermark_ms: int) -> None:
 
 
 def _verify_log(disk: SimulatedDisk) -> list[str]:
-    reader = LogReader(LOG, disk.files)
+    reader = LogReader(SqliteLogSnapshot(LOG, disk.files))
     try:
         return reader.verify()
     finally:

@@ -283,7 +283,7 @@ def run(data: Path, options: argparse.Namespace) -> dict[str, Any]:
     with connected(plan) as client:
         load_seed_data(client, prepared)
         report = experiment(client, OrderFeed(prepared.workload), options)
-        wait_until_finished(DataDirectory(data).log_path, 60.0)
+        wait_until_finished(DataDirectory(data), 60.0)
         app = client.deployment.app
     report["audit_ok"] = audit(data, app).ok
     report["took_s"] = round(time.monotonic() - began_s, 1)

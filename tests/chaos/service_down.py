@@ -286,7 +286,7 @@ def run(data: Path, options: argparse.Namespace) -> dict[str, Any]:
     with connected(plan) as client:
         load_seed_data(client, prepared)
         report = experiment(client, OrderFeed(prepared.workload), options)
-        wait_until_finished(DataDirectory(data).log_path, PATIENCE_S)
+        wait_until_finished(DataDirectory(data), PATIENCE_S)
         app = client.deployment.app
     audited = audit(data, app)
     report |= {

@@ -25,6 +25,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, SqliteLogTables
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.disk_story import (
@@ -36,9 +39,11 @@ from chaos.disk_story import (
     store_story,
     with_frequent_checkpoints,
 )
-from raytx.actors.runtime.store import Store, create_store
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.service_tables import create_store
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from unit.transaction_log.log_bench import DAY
 
 STORIES = {"log": log_story, "service": store_story}
@@ -151,7 +156,7 @@ class Sweep:
             raise LostError(f"{point}: the successor came to another end")
         store.close()
         if point.kind == "log":
-            reader = LogReader(database(work, "log"))
+            reader = LogReader(SqliteLogSnapshot(database(work, "log")))
             problems = reader.verify()
             reader.close()
             if problems:
@@ -219,10 +224,15 @@ def open_store(directory: Path, kind: str) -> Any:
     if kind == "log":
         return with_frequent_checkpoints(
             LogStore(
-                path, "run", 2 * HOUR_MS, clock=itertools.count(0, DAY).__next__, reserved_bytes=0
+                SqliteLogTables(path, "run", reserved_bytes=0),
+                "run",
+                2 * HOUR_MS,
+                clock=itertools.count(0, DAY).__next__,
             )
         )
-    return with_frequent_checkpoints(Store(path, "vault", "run", reserved_bytes=0))
+    return with_frequent_checkpoints(
+        Store(SqliteServiceTables(path, "vault", "run", reserved_bytes=0))
+    )
 
 
 def work_through(kind: str, directory: Path, steps: list[Any], acknowledging: int) -> NoReturn:

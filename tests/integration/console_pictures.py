@@ -161,7 +161,7 @@ def _load(data: Path, rate: int, seconds: int) -> Iterator[None]:
 
 
 def _parked(data: Path) -> int:
-    with closing(LogReader(DataDirectory(data).log_path)) as log:
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
         return len(log.find(TransactionQuery(parked=True)))
 
 

@@ -75,7 +75,7 @@ class Shop:
         self._ending = ending
 
     def close(self) -> None:
-        wait_until_finished(DataDirectory(self.deployment.data_dir).log_path, REST_S)
+        wait_until_finished(DataDirectory(self.deployment.data_dir), REST_S)
         self._ending.close()
 
     def statuses(self) -> list[dict[str, Any]]:

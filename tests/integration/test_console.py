@@ -33,7 +33,7 @@ pytestmark = pytest.mark.skipif(
 
 
 def found(data, **query):
-    with closing(LogReader(DataDirectory(data).log_path)) as log:
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
         return log.find(TransactionQuery(**query))
 
 

@@ -25,7 +25,7 @@ def await_open(shop: Shop, count: int) -> None:
     """Wait until so many transactions have begun: a submit returns before that."""
     end_s = time.monotonic() + 30
     while True:
-        with closing(LogReader(DataDirectory(shop.deployment.data_dir).log_path)) as log:
+        with closing(LogReader(DataDirectory(shop.deployment.data_dir).read_log())) as log:
             if len(log.find(TransactionQuery(state="open", saga="place_order"))) == count:
                 return
         assert time.monotonic() < end_s

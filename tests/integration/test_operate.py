@@ -19,6 +19,8 @@ from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
@@ -129,7 +131,9 @@ def test_a_pause_is_durable_and_obeyed_by_every_shard(client: Client) -> None:
 
 
 def _list(client: Client, **query: Any) -> list[Any]:
-    with closing(LogReader(client.deployment.data_dir / "log" / "log.sqlite")) as log:
+    with closing(
+        LogReader(SqliteLogSnapshot(client.deployment.data_dir / "log" / "log.sqlite"))
+    ) as log:
         return log.find(TransactionQuery(**query))
 
 
@@ -140,7 +144,7 @@ def _done(acted: Any) -> Any:
 def _rows(client: Client, txn: str) -> list[Any]:
     with closing(
         client.deployment.app.by_service["vault"].reader(
-            client.deployment.data_dir / "services" / "vault.sqlite"
+            SqliteServiceSnapshot(client.deployment.data_dir / "services" / "vault.sqlite")
         )
     ) as reader:
         return list(reader.rows(txn))

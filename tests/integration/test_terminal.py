@@ -12,6 +12,7 @@ from integration.shop import POOR, Shop, order
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.cli.top_snapshot import frame
 from raytx.orchestrator.cli.top_view import view
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
 
 
@@ -51,7 +52,7 @@ def test_what_happens_is_seen_at_the_top(shop: Shop) -> None:
 def test_a_transaction_is_watched_while_it_runs(shop: Shop) -> None:
     with (
         ThreadPoolExecutor(1) as thread,
-        LogFollower(shop.deployment.data_dir / "log" / "log.sqlite") as follower,
+        LogFollower(SqliteLogSnapshot(shop.deployment.data_dir / "log" / "log.sqlite")) as follower,
     ):
         placed = thread.submit(
             lambda: shop.client.submit("place_order", order("o-watched"), key="o-watched").outcome(

@@ -29,7 +29,6 @@ from raytx.orchestrator.deploy.warm_workers import PERIOD_S, WARM_WORKERS
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import is_alive
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
-from raytx.orchestrator.transaction_log.store import create_log
 
 UP_S_MAX = 120.0
 BOOKS = {
@@ -151,7 +150,7 @@ def test_up_status_submit_cancel(raytx):
     )
     assert (outcomes["committed"], outcomes["aborted"]) == (1, 1)
     transaction = outcomes["outcomes"][0]["transaction"]
-    assert wait_until_finished(raytx.directory.log_path, 60)
+    assert wait_until_finished(raytx.directory, 60)
     (refused,) = raytx.json("cancel", transaction, expect=1)["transactions"]
     assert (refused["done"], refused["code"], refused["state"]) == (
         "refused",
@@ -277,8 +276,8 @@ def test_everything_killed_under_load_and_up_again(raytx, record, tmp_path, occu
     again = raytx.up()
     assert again["run"] != record.run
     assert not Path(record.temp_dir).exists()
-    assert wait_until_finished(raytx.directory.log_path, 60)
-    with contextlib.closing(LogReader(raytx.directory.log_path)) as log:
+    assert wait_until_finished(raytx.directory, 60)
+    with contextlib.closing(LogReader(raytx.directory.read_log())) as log:
         for key, transaction, status in told:
             found = log.by_key(key)
             assert (found.begun.transaction, found.state.name) == (transaction, status)
@@ -309,7 +308,7 @@ def test_down_under_load_keeps_what_was_acknowledged_and_leaves_nothing(
     raytx("status", expect=3)
     told = told_in(acknowledged)
     assert len(told) >= 100
-    with contextlib.closing(LogReader(raytx.directory.log_path)) as log:
+    with contextlib.closing(LogReader(raytx.directory.read_log())) as log:
         for key, transaction, status in told:
             found = log.by_key(key)
             assert (found.begun.transaction, found.decided.decision.name) == (
@@ -345,7 +344,7 @@ def test_foreground_with_an_app_beside_the_user(raytx, tmp_path, monkeypatch):
 def test_a_lost_database_is_refused_and_nothing_stays(tmp_path, occurred):
     raytx = Raytx(tmp_path / "data")
     raytx.directory.prepare()
-    raytx.directory.create_databases(shop.services, create_log)
+    raytx.directory.create_stores(shop.by_service)
     raytx.directory.service_path("payment").unlink()
     done = subprocess.run(
         raytx.command("up"), capture_output=True, text=True, timeout=UP_S_MAX, check=False

@@ -23,7 +23,7 @@ WAIT_S = 60
 
 
 def found(data: Path, **query: Any) -> list[Any]:
-    with closing(LogReader(DataDirectory(data).log_path)) as log:
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
         return log.find(TransactionQuery(**query))
 
 

@@ -11,6 +11,7 @@ from chaos.disk_story import HOUR_MS, NOW, Lives, State, Story, states_of, with_
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import AppendRequest, Decision, Ended, EpochRecord, TakeRequest
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, SqliteLogTables
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -24,7 +25,12 @@ LATER_MS = NOW + 100 * HOUR_MS
 def open_late(disk: SimulatedDisk) -> LogStore:
     """The log with a clock that lets the watermark rise as far as it may."""
     clock = itertools.count(0, 1_000 * HOUR_MS).__next__
-    return LogStore(LOG, "run", 2 * HOUR_MS, clock=clock, files=disk.files, reserved_bytes=RESERVED)
+    return LogStore(
+        SqliteLogTables(LOG, "run", files=disk.files, reserved_bytes=RESERVED),
+        "run",
+        2 * HOUR_MS,
+        clock=clock,
+    )
 
 
 def fill_log(store: LogStore) -> None:
@@ -46,7 +52,7 @@ def purge_rows(store: Store) -> None:
 
 
 def log_is_sound(disk: SimulatedDisk) -> list[str]:
-    reader = LogReader(LOG, disk.files)
+    reader = LogReader(SqliteLogSnapshot(LOG, disk.files))
     try:
         return reader.verify()
     finally:

@@ -16,6 +16,11 @@ from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
 
 STOCK = 30
 TRANSACTIONS = 6
@@ -75,13 +80,15 @@ class Interleavings(RuleBasedStateMachine):
         self.directory = memory_directory()
         self.path = Path(self.directory.name) / "shelf.sqlite"
         self.service = Shelf()
-        self.service.create(self.path)
+        create_store(self.path, self.service.name)
         self.final: dict[str, Kind] = {}
         self.votes: dict[str, Status] = {}
         self.open()
 
     def open(self):
-        self.store = Store(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES)
+        self.store = Store(
+            SqliteServiceTables(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES)
+        )
         self.runner = BatchRunner("shelf", self.service.bound, self.store)
 
     @rule(batch=st.lists(MESSAGES, min_size=1, max_size=8))
@@ -121,10 +128,10 @@ class Interleavings(RuleBasedStateMachine):
 
     @invariant()
     def state_is_the_fold_of_the_ledger(self):
-        reader = self.service.reader(self.path)
+        reader = self.service.reader(SqliteServiceSnapshot(self.path))
         states = {row.transaction: row.state for row in reader.rows()}
         reader.close()
-        state = OperationState(BatchState(self.store.value, self.store.keys))
+        state = OperationState(BatchState(self.store.value, self.store.sorted_keys))
         held = sum(quantity(n) for n in range(TRANSACTIONS) if states.get(txn(n)) == "PREPARED")
         sold = sum(quantity(n) for n in range(TRANSACTIONS) if states.get(txn(n)) == "COMMITTED")
         assert (state.get("reserved", 0), state.get("sold", 0)) == (held, sold)

@@ -22,8 +22,13 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW = 1_700_000_000_000
 RETENTION_MS = 10_000
@@ -95,7 +100,7 @@ class Compaction(RuleBasedStateMachine):
 
     @invariant()
     def it_verifies(self) -> None:
-        reader = LogReader(self.path)
+        reader = LogReader(SqliteLogSnapshot(self.path))
         assert reader.verify() == []
         known = {summary.transaction for summary in reader.iterate()}
         assert known >= set(self.open) | {
@@ -122,7 +127,10 @@ class Compaction(RuleBasedStateMachine):
 
     def opened(self) -> LogStore:
         return LogStore(
-            self.path, "run", RETENTION_MS, clock=lambda: self.now_ms, reserved_bytes=RESERVED_BYTES
+            SqliteLogTables(self.path, "run", reserved_bytes=RESERVED_BYTES),
+            "run",
+            RETENTION_MS,
+            clock=lambda: self.now_ms,
         )
 
     def append(self, *records: Record) -> None:

@@ -25,9 +25,14 @@ from raytx.orchestrator.core.records import (
     Resolved,
     TakeRequest,
 )
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.testing.simulation.log_model import LogModel
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW = 1_700_000_000_000
 PARTITIONS = (3, 4)
@@ -46,7 +51,9 @@ class LogAgainstModel(RuleBasedStateMachine):
         self.directory = memory_directory()
         self.path = Path(self.directory.name) / "log.sqlite"
         create_log(self.path)
-        self.store = LogStore(self.path, "run", 10**12, reserved_bytes=RESERVED_BYTES)
+        self.store = LogStore(
+            SqliteLogTables(self.path, "run", reserved_bytes=RESERVED_BYTES), "run", 10**12
+        )
         self.model = LogModel()
         self.counter = 0
         self.now_ms = NOW
@@ -163,7 +170,9 @@ class LogAgainstModel(RuleBasedStateMachine):
         # Nothing is old enough to be deleted.
         assert self.store.purge(self.now_ms, 100) == 0
         self.store.close()
-        self.store = LogStore(self.path, "run", 10**12, reserved_bytes=RESERVED_BYTES)
+        self.store = LogStore(
+            SqliteLogTables(self.path, "run", reserved_bytes=RESERVED_BYTES), "run", 10**12
+        )
         assert self.store.pauses.version == self.model.pauses.version
 
     @invariant()
@@ -176,7 +185,7 @@ class LogAgainstModel(RuleBasedStateMachine):
     def teardown(self) -> None:
         self.flush()
         self.store.close()
-        reader = LogReader(self.path)
+        reader = LogReader(SqliteLogSnapshot(self.path))
         assert reader.verify() == []
         found = {
             summary.transaction: (summary.state, summary.parked) for summary in reader.iterate()

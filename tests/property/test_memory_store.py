@@ -16,12 +16,18 @@ from property.memory_directory import RESERVED_BYTES, memory_directory
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Work
 from raytx.actors.runtime.local import JournalReader
 from raytx.actors.runtime.memory_store import MemoryStore
-from raytx.actors.runtime.store import PURGED, Retention, Store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
+from raytx.orchestrator.storage.tables import PURGED
 
 TRANSACTIONS = 8
 POISON, LATER, REFUSE = 7, 6, 5
@@ -150,9 +156,11 @@ class TwoStores(RuleBasedStateMachine):
         logger.disable("raytx.orchestrator.telemetry.event_log")
         self.directory = memory_directory()
         self.path = Path(self.directory.name) / "shelf.sqlite"
-        SHELF.create(self.path)
+        create_store(self.path, SHELF.name)
         self.journal = Journal()
-        self.sqlite = Life(Store(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES))
+        self.sqlite = Life(
+            Store(SqliteServiceTables(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES))
+        )
         self.memory = Life(self.memory_store(self.journal))
 
     def teardown(self) -> None:
@@ -187,23 +195,25 @@ class TwoStores(RuleBasedStateMachine):
 
     @rule()
     def reopen(self) -> None:
-        before = self.sqlite.store.database.sequence, len(self.journal.entries)
+        before = self.sqlite.store.tables.database.sequence, len(self.journal.entries)
         self.sqlite.store.close()
-        self.sqlite = Life(Store(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES))
+        self.sqlite = Life(
+            Store(SqliteServiceTables(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES))
+        )
         self.memory = Life(self.memory_store(self.journal))
         assert (
-            self.sqlite.store.database.sequence - before[0],
+            self.sqlite.store.tables.database.sequence - before[0],
             len(self.journal.entries) - before[1],
         ) == (1, 1)
 
     def run(self, batch, retention) -> None:
-        before = self.sqlite.store.database.sequence, len(self.journal.entries)
+        before = self.sqlite.store.tables.database.sequence, len(self.journal.entries)
         answers = (
             self.sqlite.runner.run(batch, retention, 50),
             self.memory.runner.run(batch, retention, 50),
         )
         assert answers[0] == answers[1]
-        commits = self.sqlite.store.database.sequence - before[0]
+        commits = self.sqlite.store.tables.database.sequence - before[0]
         assert commits == len(self.journal.entries) - before[1], (
             "one of them had nothing to make durable"
         )
@@ -211,7 +221,10 @@ class TwoStores(RuleBasedStateMachine):
     @invariant()
     def they_hold_the_same(self) -> None:
         real, fake = self.sqlite.store, self.memory.store
-        reader, journal_reader = (SHELF.reader(self.path), JournalReader(SHELF.audit, self.journal))
+        reader, journal_reader = (
+            SHELF.reader(SqliteServiceSnapshot(self.path)),
+            JournalReader(SHELF.audit, self.journal),
+        )
         try:
             assert list(reader.rows()) == list(journal_reader.rows())
             assert list(reader.rows(txn(1))) == list(journal_reader.rows(txn(1)))
@@ -229,7 +242,7 @@ class TwoStores(RuleBasedStateMachine):
         assert real.load(keys) == fake.load(keys)
         assert set(real.still_open(keys)) == set(fake.still_open(keys))
         assert real.retention == fake.retention
-        assert (real.database.meta(PURGED) is not None) == fake.was_purged
+        assert (real.tables.database.meta(PURGED) is not None) == fake.was_purged
         assert sorted(real.keys()) == sorted(fake.keys())
         for key in [*real.keys(), "none"]:
             assert real.value(key) == fake.value(key)

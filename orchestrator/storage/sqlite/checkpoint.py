@@ -9,7 +9,7 @@ The checkpoint that SQLite makes after a commit ignores its own errors, and that
 
 So every connection of raytx switches the automatic checkpoint off (`Files.connect`), and the owner
 of the database makes it here. An error ends the process like any other error of the disk, and its
-successor copies database and log (`raytx.orchestrator.storage.sqlite.disk_failure`): the log still has
+successor copies database and log (`disk_failure.py`): the log still has
 every page since the last complete checkpoint.
 
 SQLite also makes a checkpoint when the last connection is closed. After an error, the connection is

@@ -53,6 +53,7 @@ from raytx.orchestrator.storage.sqlite.migrations import (
     migrate,
     refuse_newer,
 )
+from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.storage.sqlite.disk import Files, Lock
     from raytx.orchestrator.storage.sqlite.migrations import Migration
 
+SQLITE_VERSION = sqlite3.sqlite_version_info
 # Every database has this table. It stores the names below, and what its kind adds to them.
 _META_TABLE = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
@@ -586,6 +588,11 @@ def open_reader(path: Path, files: Files = REAL_FILES) -> sqlite3.Connection:
     )
 
 
+def scratch_database() -> sqlite3.Connection:
+    """A private temporary database: on disk once it grows, deleted when it is closed."""
+    return sqlite3.connect("", isolation_level=None)
+
+
 def _refuse_other_machine(path: Path, files: Files) -> None:
     """Refuse to read what another machine has open.
 
@@ -658,14 +665,15 @@ def refuse_damaged(path: Path) -> Iterator[None]:
 
     Raises:
         DefiniteError: E_STORE_REFUSED.
-        sqlite3.Error: the disk is full or fails, which may pass.
+        sqlite3.Error, StoreError: the disk is full or fails, which may pass.
     """
     try:
         yield
-    except sqlite3.Error as error:
-        if _may_pass(error):
+    except (sqlite3.Error, StoreError) as error:
+        cause = error.__cause__ if isinstance(error, StoreError) else error
+        if not isinstance(cause, sqlite3.Error) or _may_pass(cause):
             raise
-        raise _unreadable(path, error) from error
+        raise _unreadable(path, cause) from error
     except (TypeError, ValueError, msgspec.MsgspecError) as error:
         # A column holds a value of another type or form than it should.
         raise refused(path, f"it is damaged: {type(error).__name__}: {error}") from error

@@ -27,6 +27,22 @@ WAL_PAGES: Final = 4_000
 STATEMENTS_MAX: Final = 256
 # Connections that cannot be closed without a checkpoint: the kernel closes them with the process.
 _LEFT_OPEN: Final[list[sqlite3.Connection]] = []
+_ERRORS: Final[dict[int, type[sqlite3.Error]]] = {
+    sqlite3.SQLITE_CORRUPT: sqlite3.DatabaseError,
+    sqlite3.SQLITE_NOTADB: sqlite3.DatabaseError,
+    sqlite3.SQLITE_CONSTRAINT: sqlite3.IntegrityError,
+    sqlite3.SQLITE_MISUSE: sqlite3.ProgrammingError,
+}
+
+# What `Files.connect` returns.
+Connection = sqlite3.Connection
+
+
+def sqlite_error(code: int, name: str, message: str) -> Exception:
+    """What a connection has to raise for an extended result code of SQLite, on any disk."""
+    error = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(message)
+    error.sqlite_errorcode, error.sqlite_errorname = code, name
+    return error
 
 
 class DataFile(Protocol):

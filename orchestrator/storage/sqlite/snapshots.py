@@ -9,6 +9,7 @@ they all show the moment at which that pass began.
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
@@ -16,10 +17,11 @@ from typing import TYPE_CHECKING, Final
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, unusable
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_full import name_cause
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path
+from raytx.orchestrator.storage.sqlite.tables import store_error
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
@@ -95,7 +97,7 @@ class Snapshot:
             progress: called with the bytes copied so far; what it raises ends the copy.
 
         Raises:
-            sqlite3.Error, OSError: the disk of the copy is full or fails.
+            StoreError, OSError: the disk of the copy is full or fails.
         """
         file = self._files.open(target, create=True)
         copy = self._files.connect(target, "rw")
@@ -111,6 +113,9 @@ class Snapshot:
             copy.execute("PRAGMA synchronous = OFF")
             self._snapshot.backup(copy, pages=_PAGES, progress=copied)
             (uuid,) = copy.execute("SELECT value FROM meta WHERE name = 'uuid'").fetchone()
+        except sqlite3.Error as error:
+            name_cause(self._files, target, error)
+            raise store_error(error) from error
         finally:
             copy.close()
             file.close()
@@ -134,7 +139,10 @@ def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Sna
         for path in paths:
             snapshots.append(Snapshot(path, files))
             undo.callback(snapshots[-1].close)
-        _align(snapshots)
+        try:
+            _align(snapshots)
+        except sqlite3.Error as error:
+            raise store_error(error) from error
         for snapshot in snapshots:
             snapshot.check_file()
         undo.pop_all()

@@ -26,13 +26,12 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast
 
-from raytx.orchestrator.storage.sqlite.disk import WAL_PAGES
+from raytx.orchestrator.storage.sqlite.disk import WAL_PAGES, Connection
 from raytx.orchestrator.testing.disk.inode import Change, Handle, Inode
 from raytx.orchestrator.testing.disk.sqlite_vfs import open_connection
 from raytx.orchestrator.testing.simulation.process import Crashed
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Callable, Iterable
 
     from raytx.orchestrator.storage.sqlite.disk import DataFile, Files, Lock
@@ -171,7 +170,7 @@ class SimulatedDisk:
                 other.store(path, bytes(inode.cached))
         return other
 
-    def reader(self, database: Path) -> sqlite3.Connection:
+    def reader(self, database: Path) -> Connection:
         """Connect from another process, which outlives the owner and shares memory with it."""
         assert self.shared_memory is not None
         return open_connection(self, str(database), other_process=True)
@@ -368,13 +367,13 @@ class SimulatedFiles:
         self._disk = disk
         self.wal_pages = WAL_PAGES
 
-    def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
+    def connect(self, path: Path, mode: Literal["rw", "ro"]) -> Connection:
         """See `Files`; a reader gets what the page cache holds at this moment."""
         if mode == "rw":
             return open_connection(self._disk, str(path))
         return open_connection(self._disk.copy_of((str(path), f"{path}-wal")), str(path))
 
-    def abandon(self, connection: sqlite3.Connection, path: Path) -> None:  # noqa: ARG002 - the port
+    def abandon(self, connection: Connection, path: Path) -> None:  # noqa: ARG002 - the port
         """See `Files`."""
         cast("SimulatedConnection", connection).keep_log()
         connection.close()

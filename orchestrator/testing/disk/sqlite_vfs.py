@@ -15,12 +15,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
-import sqlite3
 import weakref
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import apsw
 
+from raytx.orchestrator.storage.sqlite.disk import Connection, sqlite_error
 from raytx.orchestrator.testing.simulation.process import Crashed
 
 if TYPE_CHECKING:
@@ -31,12 +31,6 @@ if TYPE_CHECKING:
 
 _NAME: Final = "raytx-simulated"
 _STATEMENTS_MAX: Final = 256
-_ERRORS: Final[dict[int, type[sqlite3.Error]]] = {
-    apsw.SQLITE_CORRUPT: sqlite3.DatabaseError,
-    apsw.SQLITE_NOTADB: sqlite3.DatabaseError,
-    apsw.SQLITE_CONSTRAINT: sqlite3.IntegrityError,
-    apsw.SQLITE_MISUSE: sqlite3.ProgrammingError,
-}
 _DISKS: weakref.WeakValueDictionary[str, SimulatedDisk] = weakref.WeakValueDictionary()
 _numbers = itertools.count(1)
 # The messages of Python's own `sqlite3`.
@@ -53,9 +47,7 @@ _SHARED_FLAGS: Final = (
 _NEW_NAMES: Final = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL
 
 
-def open_connection(
-    disk: SimulatedDisk, path: str, *, other_process: bool = False
-) -> sqlite3.Connection:
+def open_connection(disk: SimulatedDisk, path: str, *, other_process: bool = False) -> Connection:
     """Connect to a database on a simulated disk.
 
     Args:
@@ -67,7 +59,7 @@ def open_connection(
         sqlite3.OperationalError: the database does not exist.
     """
     # It has the methods that the product uses.
-    return cast("sqlite3.Connection", SimulatedConnection(disk, path, other_process=other_process))
+    return cast("Connection", SimulatedConnection(disk, path, other_process=other_process))
 
 
 class SimulatedConnection:
@@ -162,7 +154,9 @@ class SimulatedConnection:
             raise _translated(error) from None
         except UnicodeDecodeError as error:
             # The file is damaged.
-            raise sqlite3.OperationalError(f"Could not decode to UTF-8: {error}") from None
+            raise sqlite_error(
+                apsw.SQLITE_ERROR, "SQLITE_ERROR", f"Could not decode to UTF-8: {error}"
+            ) from None
         finally:
             self._busy = False
             if not self._alive:
@@ -374,9 +368,6 @@ def _expect(alive: bool) -> None:  # noqa: FBT001
         raise _io_error(apsw.SQLITE_IOERR)
 
 
-def _translated(error: apsw.Error) -> sqlite3.Error:
+def _translated(error: apsw.Error) -> Exception:
     code = int(getattr(error, "extendedresult", 0) or apsw.SQLITE_ERROR)
-    translated = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(str(error))
-    translated.sqlite_errorcode = code
-    translated.sqlite_errorname = type(error).__name__
-    return translated
+    return sqlite_error(code, type(error).__name__, str(error))

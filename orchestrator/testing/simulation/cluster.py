@@ -7,7 +7,6 @@ simulated time, so that the same seed and options always give the same run.
 from __future__ import annotations
 
 import heapq
-import sqlite3
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -18,7 +17,7 @@ from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.runtime.participant import SupersededError
+from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.testing.simulation.client import Answer, SimulatedClient
 from raytx.orchestrator.testing.simulation.failure_coverage import FailureCoverage
 from raytx.orchestrator.testing.simulation.fault_options import Options
@@ -195,9 +194,9 @@ class SimulatedCluster:
         except SupersededError:
             assert process is not None
             self.crash(process, "superseded")
-        except (OSError, sqlite3.Error) as error:
+        except OSError as error:
             assert process is not None
-            self.crash(process, f"died of {getattr(error, 'strerror', error)}")
+            self.crash(process, f"died of {error.strerror or error}")
         except ViolationError:
             raise
         except InvariantViolation as error:

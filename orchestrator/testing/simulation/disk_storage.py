@@ -8,7 +8,6 @@ has to recover from what survives.
 from __future__ import annotations
 
 import errno
-import sqlite3
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,11 +25,22 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
+from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.testing.disk.simulated_disk import Operation, SimulatedDisk
 from raytx.orchestrator.testing.simulation.log_model import Entry, LogModel
 from raytx.orchestrator.testing.simulation.process import Crashed
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from raytx.orchestrator.runtime.participant import LedgerReader, StepState
@@ -70,8 +80,8 @@ def empty_disks(app: App) -> InitialDisks:
     """Return new databases before any transaction."""
     disks = {name: SimulatedDisk(name) for name in ("log", *app.by_service)}
     create_log(_path("log"), disks["log"].files)
-    for name, service in app.by_service.items():
-        service.create(_path(name), disks[name].files)
+    for name in app.by_service:
+        create_store(_path(name), name, disks[name].files)
     return InitialDisks(app, disks)
 
 
@@ -100,10 +110,9 @@ class DiskStores:
         cluster = self._cluster
         self._log = _DiskLog(
             LogStore(
-                _path("log"),
+                SqliteLogTables(_path("log"), cluster.run, files=self.disks["log"].files),
                 cluster.run,
                 cluster.options.retention_ms,
-                files=self.disks["log"].files,
                 clock=self._clock,
             ),
             self.read_log,
@@ -112,11 +121,13 @@ class DiskStores:
 
     def open_service(self, name: str) -> Store:
         """Open a service's file as its new owner, as its actor does."""
-        return Store(_path(name), name, self._cluster.run, files=self.disks[name].files)
+        return Store(
+            SqliteServiceTables(_path(name), name, self._cluster.run, files=self.disks[name].files)
+        )
 
     def read_log(self) -> LogModel:
         """Return the contents of the log's file, as a reader beside its owner sees them."""
-        reader = LogReader(_path("log"), self.disks["log"].files)
+        reader = LogReader(SqliteLogSnapshot(_path("log"), self.disks["log"].files))
         try:
             return _model_of(reader)
         finally:
@@ -124,7 +135,9 @@ class DiskStores:
 
     def read_service(self, name: str) -> LedgerReader:
         """Return a reader of a service's file."""
-        return self._cluster.app.by_service[name].reader(_path(name), self.disks[name].files)
+        return self._cluster.app.by_service[name].reader(
+            SqliteServiceSnapshot(_path(name), self.disks[name].files)
+        )
 
     def history_of(self, name: str) -> Iterator[StepState]:  # noqa: ARG002 - the port
         """Yield nothing: a ledger keeps no history."""
@@ -138,7 +151,7 @@ class DiskStores:
     def damages(self) -> Iterator[str]:
         """Yield what the product's own audit finds in the files."""
         readers = {name: self.read_service(name) for name in self._cluster.app.by_service}
-        log = LogReader(_path("log"), self.disks["log"].files)
+        log = LogReader(SqliteLogSnapshot(_path("log"), self.disks["log"].files))
         report = audit_snapshots(self._cluster.app, log, readers, log)
         log.close()
         for reader in readers.values():
@@ -223,9 +236,7 @@ class _DiskLog:
         try:
             replies = self._store.append(requests, now_ms)
             self._store.purge(now_ms, PURGE_MAX)
-        except sqlite3.OperationalError as error:
-            if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
-                raise
+        except StoreFullError:
             replies = []
         self.model = self._read()
         return replies

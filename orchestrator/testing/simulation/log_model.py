@@ -35,7 +35,7 @@ from raytx.orchestrator.core.records import (
     TakeReply,
     TakeRequest,
 )
-from raytx.orchestrator.runtime.participant import SupersededError
+from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.testing.simulation.journal import Journal
 
 

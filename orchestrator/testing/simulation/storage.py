@@ -34,7 +34,7 @@ class Stores(Protocol):
         """Open a service's file as its new owner.
 
         Raises:
-            sqlite3.Error, OSError: it cannot be opened now.
+            StoreError: it cannot be opened now.
         """
 
     def read_log(self) -> LogModel:
@@ -81,16 +81,12 @@ class _ServiceStore(MemoryStore):
 
     def __init__(self, journal: Journal, has_room: Callable[[], bool]) -> None:
         super().__init__(journal)
-        self.database = _Database(journal.owner, has_room)
-
-
-class _Database:
-    """What an actor asks of its database."""
-
-    uuid, sequence = "", 0
-
-    def __init__(self, opening: int, has_room: Callable[[], bool]) -> None:
-        self.epoch, self.restarts = opening, opening - 1
+        self.uuid, self.sequence, self.epoch, self.restarts = (
+            "",
+            0,
+            journal.owner,
+            journal.owner - 1,
+        )
         self._has_room = has_room
 
     def has_room(self, now_ms: int) -> bool:

@@ -24,6 +24,7 @@ from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow, ParticipantSpec
 from raytx.orchestrator.storage import writer_thread as writer_module
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
 from raytx.orchestrator.telemetry.event_log import configure_logging
 
 P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
@@ -276,7 +277,7 @@ async def test_a_failing_disk_is_waited_for(rig_of, monkeypatch):
     def opening(*args, **more):
         if failures:
             raise failures.pop()
-        return Store(*args, **more)
+        return Store(SqliteServiceTables(*args, **more))
 
     monkeypatch.setattr(host_module, "OPEN_RETRY_S", 0.01)
     monkeypatch.setattr(host_module, "Store", opening)

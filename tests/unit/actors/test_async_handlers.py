@@ -27,6 +27,7 @@ from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 
 NOW_MS = 5_000
 
@@ -113,8 +114,8 @@ class Office:
 
     def __init__(self, path: Path) -> None:
         self.cards = Cards()
-        self.cards.create(path)
-        self.store = Store(path, "cards", "run")
+        create_store(path, self.cards.name)
+        self.store = Store(SqliteServiceTables(path, "cards", "run"))
         self.replies: asyncio.Queue[Reply] = asyncio.Queue()
         self.now_s = 100.0
         self.start()

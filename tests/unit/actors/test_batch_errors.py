@@ -12,12 +12,13 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 
 P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
 NOW_MS = 1_000
@@ -84,7 +85,7 @@ class Desk(Service):
 class Rig:
     def __init__(self, path: Path) -> None:
         create_store(path, "desk")
-        self.store = Store(path, "desk", "run")
+        self.store = Store(SqliteServiceTables(path, "desk", "run"))
         self.runner = BatchRunner("desk", Desk().bound, self.store)
 
     def run(self, *works: Work, **more: bool) -> list[Reply | None]:
@@ -134,7 +135,7 @@ def test_a_failure_of_the_store_fails_the_batch_and_leaves_nothing(rig: Rig, wha
     with pytest.raises(type(RAISED[what])):
         rig.run(work(P, number=2), work(P, what))
     assert (rig.done, rig.row(1), rig.row(2)) == (None, None, None)
-    assert not rig.store.database.connection.in_transaction
+    assert not rig.store.tables.database.connection.in_transaction
     assert rig.one(P, number=2).status is Status.YES
 
 
@@ -288,10 +289,10 @@ def test_what_is_no_id_is_a_violation_and_raises_no_epoch(rig: Rig) -> None:
 def test_an_epoch_alone_is_made_durable(rig: Rig) -> None:
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.epochs() == {7: 4}
-    sequence = rig.store.database.sequence
+    sequence = rig.store.tables.database.sequence
     # Nothing to write: no commit, no sync
     assert rig.one(C, epoch=4).status is Status.VIOLATION
-    assert rig.store.database.sequence == sequence
+    assert rig.store.tables.database.sequence == sequence
 
 
 def test_a_raised_epoch_that_was_not_stored_is_raised_again(rig: Rig) -> None:

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 
 NOW_MS = 5_000
 TXN = make_id(NOW_MS, 9, 1, 1)
@@ -67,8 +68,8 @@ class Office:
 
     def __init__(self, path: Path) -> None:
         self.taxis = Taxis()
-        self.taxis.create(path)
-        self.store = Store(path, "taxis", "run")
+        create_store(path, self.taxis.name)
+        self.store = Store(SqliteServiceTables(path, "taxis", "run"))
         self.replies: list[Reply] = []
         self.told = asyncio.Event()
         self.start()

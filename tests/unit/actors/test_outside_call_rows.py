@@ -12,12 +12,13 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
 from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 
 NOW_MS = 5_000
 
@@ -69,7 +70,7 @@ class Desk:
         self.open()
 
     def open(self) -> None:
-        self.store = Store(self.path, "carrier", "run")
+        self.store = Store(SqliteServiceTables(self.path, "carrier", "run"))
         self.runner = BatchRunner("carrier", Carrier().bound, self.store)
 
     def reopen(self) -> None:

@@ -20,6 +20,7 @@ from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
 from raytx.orchestrator.values.codec import codec_of
 
 
@@ -103,7 +104,7 @@ def test_a_result_comes_back_with_its_types_and_is_told_as_plain_data(
         return runner.run([Work(command, "shard")], Retention(), 1)[0].reply
 
     Quotes().create(tmp_path / "quotes.sqlite")
-    store = Store(tmp_path / "quotes.sqlite", "quotes", "run")
+    store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "run"))
     runner = BatchRunner("quotes", Quotes().bound, store)
     told = QUOTES[which][1]
     # The second time it is the stored vote
@@ -112,7 +113,7 @@ def test_a_result_comes_back_with_its_types_and_is_told_as_plain_data(
         assert (vote.status, decode_plain(vote.result)) == (Status.YES, told)
     if restarted:
         store.close()
-        store = Store(tmp_path / "quotes.sqlite", "quotes", "again")
+        store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "again"))
         runner = BatchRunner("quotes", Quotes().bound, store)
     done = run(kind)
     assert (done.status, done.message) == (Status.ACK, "")

@@ -7,7 +7,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.actors.runtime.store import Retention, Store, SupersededError
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.core.ids import make_id
@@ -16,6 +16,12 @@ from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
+from raytx.orchestrator.storage.tables import SupersededError
 
 P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
 
@@ -77,12 +83,12 @@ class Rig:
     def __init__(self, path):
         self.path = path
         service = Vault()
-        service.create(path)
+        create_store(path, service.name)
         self.service = service
         self.open()
 
     def open(self):
-        self.store = Store(self.path, "vault", "run")
+        self.store = Store(SqliteServiceTables(self.path, "vault", "run"))
         self.runner = BatchRunner("vault", self.service.bound, self.store)
 
     def run(self, *works, retention=Retention(), now_ms=50):  # noqa: B008
@@ -93,7 +99,7 @@ class Rig:
         return OperationState(BatchState(self.store.value, self.store.keys))
 
     def rows(self):
-        reader = self.service.reader(self.path)
+        reader = self.service.reader(SqliteServiceSnapshot(self.path))
         try:
             return {(row.transaction, row.step): row for row in reader.rows()}
         finally:
@@ -425,7 +431,7 @@ def test_a_result_of_the_wrong_type_is_an_error(tmp_path):
 
     service = Sloppy()
     service.create(tmp_path / "s.sqlite")
-    store = Store(tmp_path / "s.sqlite", "vault", "run")
+    store = Store(SqliteServiceTables(tmp_path / "s.sqlite", "vault", "run"))
     reply = (
         BatchRunner("vault", service.bound, store)
         .run([Work(message(P), "p")], Retention(), 1)[0]
@@ -437,7 +443,9 @@ def test_a_result_of_the_wrong_type_is_an_error(tmp_path):
 
 
 def test_a_superseded_store_does_nothing(rig):
-    rig.store.database.connection.execute("UPDATE meta SET value = value + 1 WHERE name = 'epoch'")
+    rig.store.tables.database.connection.execute(
+        "UPDATE meta SET value = value + 1 WHERE name = 'epoch'"
+    )
     with pytest.raises(SupersededError):
         rig.run(message(P))
     assert rig.rows() == {}

@@ -7,13 +7,19 @@ import pytest
 
 from raytx.actors.runtime.cache import LruCache, RecentIds
 from raytx.actors.runtime.ledger import RowState, finished, prepared, tombstone
-from raytx.actors.runtime.store import PURGE_ROWS_MAX, Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import ServiceAudit, StepState
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    PURGE_ROWS_MAX,
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
 
 
 def txn(number):
@@ -37,7 +43,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def store(path):
-    opened = Store(path, "vault", "run")
+    opened = Store(SqliteServiceTables(path, "vault", "run"))
     yield opened
     opened.close()
 
@@ -83,15 +89,15 @@ def test_a_damaged_named_value_is_refused_and_the_lock_is_free_again(path, damag
     # The second opening would meet a lock held by this very process
     for _ in range(2):
         with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*it is damaged: its meta value"):
-            Store(path, "vault", "run")
+            Store(SqliteServiceTables(path, "vault", "run"))
 
 
 def test_reopened_it_holds_the_same(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)], {"a": b"\x01", "b": b"\x02"}, {1: 7})
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)], {"b": None})
     store.close()
-    again = Store(path, "vault", "run")
+    again = Store(SqliteServiceTables(path, "vault", "run"))
     assert again.epochs() == {1: 7}
     assert again.open_keys() == [(txn(2), "pay")]
     assert again.still_open([(txn(1), "pay"), (txn(2), "pay"), (txn(3), "pay")]) == [
@@ -102,7 +108,7 @@ def test_reopened_it_holds_the_same(path):
     assert rows[txn(2), "pay"] == held(2)
     assert len(rows) == 2
     assert (again.value("a"), again.value("b"), list(again.keys())) == (b"\x01", None, ["a"])
-    assert again.database.restarts == 1
+    assert again.tables.database.restarts == 1
     again.close()
 
 
@@ -110,7 +116,7 @@ def test_a_rolled_back_batch_leaves_nothing(store):
     store.begin()
     row = held(1)
     store.write({(row.transaction, row.step): row}, {}, {"a": b"\x01"}, {1: 2})
-    store.database.rollback()
+    store.tables.database.rollback()
     assert store.load([(row.transaction, row.step)]) == {}
     assert store.value("a") is None
     assert store.epochs() == {}
@@ -118,26 +124,26 @@ def test_a_rolled_back_batch_leaves_nothing(store):
 
 def test_another_service_or_database_is_refused(path):
     with pytest.raises(DefiniteError, match="E_STORE_REFUSED"):
-        Store(path, "other", "run")
+        Store(SqliteServiceTables(path, "other", "run"))
     with pytest.raises(DefiniteError, match="E_STORE_REFUSED"):
-        Store(path, "vault", "run", expected_uuid="not this one")
+        Store(SqliteServiceTables(path, "vault", "run", expected_uuid="not this one"))
     with pytest.raises(DefiniteError, match="missing"):
-        Store(path.with_name("gone.sqlite"), "vault", "run")
+        Store(SqliteServiceTables(path.with_name("gone.sqlite"), "vault", "run"))
 
 
 def test_a_damaged_row_is_refused_and_audited(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)], {"a": b"\x01", "b": b"\x02"})
     store.close()
     tamper(path, f"UPDATE ledger SET state = 2 WHERE txn = '{txn(1)}'")
     tamper(path, "UPDATE state SET value = x'05' WHERE key = 'a'")
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     with pytest.raises(DefiniteError, match=f"{txn(1)} pay is damaged"):
         store.load([(txn(1), "pay")])
     with pytest.raises(DefiniteError, match="'a' is damaged"):
         store.value("a")
     assert store.value("b") == b"\x02"
-    reader = StoreReader(path)
+    reader = StoreReader(SqliteServiceSnapshot(path))
     violations = reader.audit().violations
     assert len(violations) == 2
     assert txn(1) in violations[0]
@@ -147,10 +153,10 @@ def test_a_damaged_row_is_refused_and_audited(path):
 
 
 def test_a_reader_shows_what_is_held_known_and_let_go(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)], {"a": b"\x01"}, {1: 7})
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)])
-    reader = StoreReader(path)
+    reader = StoreReader(SqliteServiceSnapshot(path))
     assert [row.transaction for row in reader.held()] == [txn(2)]
     assert (dict(reader.state().items()), reader.epochs(), reader.purged()) == (
         {"a": 1},
@@ -160,7 +166,7 @@ def test_a_reader_shows_what_is_held_known_and_let_go(path):
     reader.close()
     put(store, [], retention=Retention(1 << 40))
     store.close()
-    reader = StoreReader(path)
+    reader = StoreReader(SqliteServiceSnapshot(path))
     assert ([row.transaction for row in reader.rows()], reader.purged()) == ([txn(2)], True)
     reader.close()
 
@@ -174,7 +180,7 @@ def summing(state, rows, *, purged):
 
 
 def audited(path):
-    reader = StoreReader(path, summing)
+    reader = StoreReader(SqliteServiceSnapshot(path), summing)
     try:
         return reader.audit()
     finally:
@@ -206,7 +212,7 @@ def audited(path):
     ],
 )
 def test_damage_is_reported_whatever_it_does_to_the_services_checks(path, sql, told):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(n) for n in (1, 2, 3)], {"a": b"\x01", "b": b"\x02"})
     store.close()
     assert audited(path) == ServiceAudit({"sum": 3, "n": 6}, [])
@@ -237,7 +243,7 @@ def test_damage_is_reported_whatever_it_does_to_the_services_checks(path, sql, t
     ],
 )
 def test_pages_that_cannot_be_read_are_reported_beside_the_rest(path, broken, told):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1)], {"a": b"\x01", "b": b"\x02"})
     store.close()
     tamper(path, "UPDATE state SET value = x'C1' WHERE key = 'b'")
@@ -262,7 +268,7 @@ def test_the_services_audit_sees_one_snapshot(path, store):
         )
         return ServiceAudit({"rows": sum(1 for _ in rows)}, ["told"])
 
-    reader = StoreReader(path, audit)
+    reader = StoreReader(SqliteServiceSnapshot(path), audit)
     assert reader.audit() == ServiceAudit({"rows": 1}, ["told"])
     assert seen == {"state": {"a": 1, "b": 2}, "count": 2, "keys": ["a", "b"], "a": 1, "c": None}
     row = next(reader.rows(txn(1)))
@@ -274,7 +280,7 @@ def test_the_services_audit_sees_one_snapshot(path, store):
 def test_states_are_the_rows_without_what_they_carry(path, store):
     put(store, [held(3), tombstone(command(2), 1), held(1)])
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)])
-    reader = StoreReader(path)
+    reader = StoreReader(SqliteServiceSnapshot(path))
     states = list(reader.states())
     assert states == [
         StepState(row.transaction, row.step, row.operation, row.state) for row in reader.rows()
@@ -294,21 +300,21 @@ def test_states_are_the_rows_without_what_they_carry(path, store):
     ],
 )
 def test_states_of_damaged_rows(path, sql, told):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)])
     store.close()
     tamper(path, sql)
-    reader = StoreReader(path)
+    reader = StoreReader(SqliteServiceSnapshot(path))
     assert [one.state for one in reader.states()] == told
     reader.close()
 
 
 def test_states_that_cannot_be_read_are_a_store_refused(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1)])
     store.close()
     break_page(path, "ledger")
-    reader = StoreReader(path)
+    reader = StoreReader(SqliteServiceSnapshot(path))
     with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*cannot be read"):
         list(reader.states())
     reader.close()
@@ -325,7 +331,7 @@ def test_purge_keeps_what_is_held_exempt_or_young(store):
 
 def test_what_is_exempt_at_one_watermark_adds_up(path):
     """One shard's retention is older and lacks the other shard's new transaction."""
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     for number, told in enumerate(({txn(3)}, {txn(4)}, set()), 20):
         put(store, [held(number)], retention=Retention(9, frozenset(told)))
     put(
@@ -334,7 +340,7 @@ def test_what_is_exempt_at_one_watermark_adds_up(path):
         retention=Retention(8, frozenset({txn(5)})),
     )
     store.close()
-    again = Store(path, "vault", "run")
+    again = Store(SqliteServiceTables(path, "vault", "run"))
     assert again.retention == Retention(9, frozenset({txn(3), txn(4)}))
     put(again, [held(30)], retention=Retention())
     assert sorted(txn for txn, _ in again.load([(txn(n), "pay") for n in range(1, 9)])) == [
@@ -347,7 +353,7 @@ def test_what_is_exempt_at_one_watermark_adds_up(path):
 
 
 def test_that_rows_were_purged_is_kept(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
 
     def told():
         seen = []
@@ -356,7 +362,7 @@ def test_that_rows_were_purged_is_kept(path):
             seen.append(purged)
             return ServiceAudit({}, [])
 
-        reader = StoreReader(path, audit)
+        reader = StoreReader(SqliteServiceSnapshot(path), audit)
         reader.audit()
         reader.close()
         return seen
@@ -368,17 +374,17 @@ def test_that_rows_were_purged_is_kept(path):
     put(store, [tombstone(command(9), 1)], retention=Retention(4))
     assert told() == [True]
     store.close()
-    Store(path, "vault", "another run").close()
+    Store(SqliteServiceTables(path, "vault", "another run")).close()
     assert told() == [True]
 
 
 def test_the_watermark_only_rises_and_is_kept(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1)], retention=Retention(50, frozenset({"x"})))
     put(store, [held(2)], retention=Retention(40))
     assert store.retention == Retention(50, frozenset({"x"}))
     store.close()
-    again = Store(path, "vault", "run")
+    again = Store(SqliteServiceTables(path, "vault", "run"))
     assert again.retention == Retention(50, frozenset({"x"}))
     again.close()
 
@@ -392,7 +398,7 @@ def test_purge_is_bounded_per_batch_and_comes_to_an_end(store):
         store.begin()
         store.retain(retention)
         store.commit({}, {})
-        (rows,) = store.database.connection.execute("SELECT count(*) FROM ledger").fetchone()
+        (rows,) = store.tables.database.connection.execute("SELECT count(*) FROM ledger").fetchone()
         left.append(rows)
     assert left[0] == count - PURGE_ROWS_MAX
     assert left[-1] == 0
@@ -404,7 +410,7 @@ def purging(store, retention, batches=1):
         store.begin()
         store.retain(retention)
         store.commit({}, {})
-    return {txn for (txn,) in store.database.connection.execute("SELECT txn FROM ledger")}
+    return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}
 
 
 def test_what_was_held_when_the_purge_passed_goes_once_it_is_finished(store):
@@ -486,10 +492,10 @@ def test_new_ids_never_call_a_stored_one_absent():
 
 
 def test_rows_of_before_the_opening_are_found(path):
-    store = Store(path, "vault", "run")
+    store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(5), tombstone(command(6), 1)])
     store.close()
-    again = Store(path, "vault", "run")
+    again = Store(SqliteServiceTables(path, "vault", "run"))
     keys = [(txn(n), "pay") for n in (4, 5, 6, 7)]
     assert sorted(again.load(keys)) == [(txn(5), "pay"), (txn(6), "pay")]
     put(again, [held(4), held(7)])

@@ -48,6 +48,7 @@ from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.values.codec import encode_plain, stored_reader
 
@@ -253,7 +254,7 @@ def message(kind):
 def test_a_result_reaches_commit_and_rollback_as_it_was(tmp_path, value, last, reopened):
     service = service_of(type(value), value)
     service.create(tmp_path / "desk.sqlite")
-    store = Store(tmp_path / "desk.sqlite", "desk", "run")
+    store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
     runner = BatchRunner("desk", service.bound, store)
     (vote,) = runner.run([message(Kind.PREPARE)], Retention(), 1)
     assert vote.reply.status is Status.YES, vote.reply
@@ -380,7 +381,7 @@ LOST = [
 def test_a_result_that_would_not_come_back_is_a_no(tmp_path, model, value, told):
     service = service_of(model, value)
     service.create(tmp_path / "desk.sqlite")
-    store = Store(tmp_path / "desk.sqlite", "desk", "run")
+    store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
     (vote,) = BatchRunner("desk", service.bound, store).run([message(Kind.PREPARE)], Retention(), 1)
     assert store.value("made") is None
     store.close()
@@ -563,7 +564,7 @@ def test_what_was_once_in_the_future_can_still_be_committed(tmp_path):
     )
     sent = saga.encode_input({"at": soon})
     Vans().create(tmp_path / "vans.sqlite")
-    store = Store(tmp_path / "vans.sqlite", "vans", "run")
+    store = Store(SqliteServiceTables(tmp_path / "vans.sqlite", "vans", "run"))
     assert run(Kind.PREPARE, sent).status is Status.YES
     while datetime.now(UTC) <= soon:
         pass

@@ -18,6 +18,7 @@ from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
 from unit.shop.shop_in_process import RETENTION_MS, Shop, order
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def test_a_correct_history_has_no_violation_after_a_purge(shop: Shop) -> None:
     assert (beside.examples, beside.totals["units_sold"]) == ([], before["units_sold"] + 1)
     for name, store in shop.stores.items():
         store.close()
-        shop.stores[name] = Store(store.path, name, "run")
+        shop.stores[name] = Store(SqliteServiceTables(store.path, name, "run"))
     assert audit(shop.path, app) == beside
 
 
@@ -185,7 +186,7 @@ def test_a_service_restored_from_an_older_copy(shop: Shop, tmp_path: Path, occur
     path = DataDirectory(shop.path).service_path("payment")
     shop.stores["payment"].close()
     shutil.copy(path, tmp_path / "older.sqlite")
-    shop.stores["payment"] = Store(path, "payment", "run")
+    shop.stores["payment"] = Store(SqliteServiceTables(path, "payment", "run"))
     shop.runners["payment"] = BatchRunner(
         "payment", app.by_service["payment"].bound, shop.stores["payment"]
     )  # type: ignore[attr-defined]

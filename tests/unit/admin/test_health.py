@@ -20,7 +20,8 @@ from raytx.orchestrator.admin.health import (
 )
 from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.queries import Backlog
 

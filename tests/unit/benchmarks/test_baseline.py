@@ -30,6 +30,7 @@ from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import Context, Step, decode_plain, encode_plain
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 
 SHOP = load_app("actors.orders:app")
@@ -47,7 +48,7 @@ def opened(stores: BaselineStores, workload: Workload) -> None:
 
 def left(store: Store) -> tuple[list[Row], dict[str, bytes]]:
     """Rows and values of a service."""
-    connection = store.database.connection
+    connection = store.tables.database.connection
     rows = [
         row_of(columns)
         for columns in connection.execute(
@@ -144,7 +145,11 @@ def test_a_history_is_right_and_a_log_goes_on_from_it(history: Path) -> None:
     report = audit(history, SHOP)
     assert report.ok, report.to_json()
     assert report.to_json()["committed"] == 60
-    log = LogStore(DataDirectory(history).log_path, "next", 3_600_000, reserved_bytes=0)
+    log = LogStore(
+        SqliteLogTables(DataDirectory(history).log_path, "next", reserved_bytes=0),
+        "next",
+        3_600_000,
+    )
     assert log.open_count == 0
     log.close()
 
@@ -154,7 +159,9 @@ def test_a_deployment_forgets_a_history_from_the_first_second(
 ) -> None:
     monkeypatch.setattr(history_module, "GROUP", 10)
     write_history(tmp_path / "data", 60, plan=PLAN, span_ms=600_000)
-    log = LogStore(DataDirectory(tmp_path / "data").log_path, "next", 600_000)
+    log = LogStore(
+        SqliteLogTables(DataDirectory(tmp_path / "data").log_path, "next"), "next", 600_000
+    )
     began_ms = now_ms() - 600_000
     assert abs(log.watermark_ms - began_ms) < 120_000, (
         "a watermark that lies far behind takes its time to catch up"

@@ -17,7 +17,7 @@ from benchmarks.measure.run_plan import Measured, Plan, System
 from benchmarks.paired_runs import FailedRunError, execute
 from benchmarks.systems.recovery import last_prepared, served_again
 from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.store import Store, create_store
+from raytx.actors.runtime.store import Store
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
@@ -25,6 +25,7 @@ from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 
 BEFORE = Snapshot(
     rss={"log": 100},
@@ -96,7 +97,7 @@ def test_when_the_last_open_one_was_driven_again(tmp_path: Path) -> None:
     path = DataDirectory(tmp_path).service_path("payment")
     path.parent.mkdir()
     create_store(path, "payment")
-    store = Store(path, "payment", "run")
+    store = Store(SqliteServiceTables(path, "payment", "run"))
     row = Row(
         make_id(1, 1, 1, 1),
         "authorize",

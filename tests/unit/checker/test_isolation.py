@@ -40,7 +40,7 @@ class WatchedShop(Shop):
         effects = super()._call(service, commands)
         for name, view in self._views.items():
             with closing(
-                app.by_service[name].reader(DataDirectory(self.path).service_path(name))
+                app.by_service[name].reader(DataDirectory(self.path).read_service(name))
             ) as reader:
                 held, books, phases = view.look(reader)
             self.reads.append(

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.store import create_log
 
 # Sends itself a signal as soon as something is copied.
 KILLED = """
@@ -31,7 +30,7 @@ build_cli("raytx.actors.shop:app")()
 def data(tmp_path: Path) -> Path:
     directory = DataDirectory(tmp_path / "data")
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
+    directory.create_stores(shop.by_service)
     return directory.path
 
 

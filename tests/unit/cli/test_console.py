@@ -12,7 +12,6 @@ from raytx.orchestrator.cli import console
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.console.security import AccessToken
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.store import create_log
 
 SERVED = {}
 
@@ -21,7 +20,7 @@ SERVED = {}
 def data(tmp_path_factory):
     directory = DataDirectory(tmp_path_factory.mktemp("command") / "data")
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
+    directory.create_stores(shop.by_service)
     return directory.path
 
 

@@ -21,8 +21,9 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.settings import LogLevel
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.transaction_log.typed_times import parse_time
 from unit.console.site import transaction_id, usual_records, write_log
 
@@ -44,14 +45,16 @@ def run():
 def data(tmp_path):
     directory = DataDirectory(tmp_path / "data")
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
+    directory.create_stores(shop.by_service)
     return directory.path
 
 
 @pytest.fixture
 def with_transactions(data):
     """The log knows an aborted and a committed transaction, of which no ledger has a row."""
-    store = LogStore(DataDirectory(data).log_path, "run", 7 * 24 * 3_600_000)
+    store = LogStore(
+        SqliteLogTables(DataDirectory(data).log_path, "run"), "run", 7 * 24 * 3_600_000
+    )
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
     records = []
     for number, transaction in enumerate((OLDER, NEWER)):

@@ -30,8 +30,9 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW_MS = 1_763_836_800_000
 UNDECIDED, PARKED = make_id(NOW_MS, 7, 1, 1), make_id(NOW_MS + 1, 7, 1, 2)
@@ -42,8 +43,8 @@ def data(tmp_path: Path) -> Path:
     """An undecided transaction, one with a parked step and an action on it, a paused service."""
     directory = DataDirectory(tmp_path / "data")
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
-    with closing(LogStore(directory.log_path, "run", 10**12)) as store:
+    directory.create_stores(shop.by_service)
+    with closing(LogStore(SqliteLogTables(directory.log_path, "run"), "run", 10**12)) as store:
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW_MS)
         records = [
             Begun(txn, txn, b"", "place_order", 1, b"\x80", NOW_MS, NOW_MS, 1)

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.names import (
     Names,
     correct_names,
@@ -28,7 +29,7 @@ from raytx.orchestrator.transaction_log.names import (
     unknown_code_hint,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW = 1_741_435_200_000
 # A key that looks like an id
@@ -43,12 +44,12 @@ BUSINESS = ["order-1", "order-2", "Cafe\u0301", "order-4", "order-5", "order-5"]
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = DataDirectory(tmp_path_factory.mktemp("typed") / "data")
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
+    directory.create_stores(shop.by_service)
     records = [
         Begun(txn, key, b"", "place_order", 1, b"\x80", NOW, NOW, 1, business)
         for txn, key, business in zip(IDS, KEYS, BUSINESS, strict=True)
     ]
-    with closing(LogStore(directory.log_path, "run", 10**12)) as store:
+    with closing(LogStore(SqliteLogTables(directory.log_path, "run"), "run", 10**12)) as store:
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
         decided = Decided(
             IDS[0], Decision.ABORT, NOW, "OUT_OF_STOCK", "none", "inventory", "reserve", 1
@@ -62,7 +63,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def log(data: Path):
-    with closing(LogReader(DataDirectory(data).log_path)) as found:
+    with closing(LogReader(DataDirectory(data).read_log())) as found:
         yield found
 
 

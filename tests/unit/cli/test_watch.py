@@ -16,8 +16,8 @@ from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Begun, Decided, Decision, Ended, Parked
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
-from raytx.orchestrator.transaction_log.store import create_log
 from unit.transaction_log.log_bench import NOW, Log
 
 LIMIT_S = 0.05
@@ -31,7 +31,7 @@ def begun(txn: str, saga: str = "order") -> Begun:
 def log(tmp_path: Path) -> Iterator[Log]:
     directory = DataDirectory(tmp_path / "data")
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
+    directory.create_stores(shop.by_service)
     found = Log(directory.log_path)
     found.take()
     yield found
@@ -52,7 +52,7 @@ def told(changes: Iterator[tuple], count: int = 100) -> list[str]:
 
 def test_new_records_are_followed_in_their_order(log: Log) -> None:
     log.begin("before")
-    with LogFollower(log.path) as follower:
+    with LogFollower(SqliteLogSnapshot(log.path)) as follower:
         changes = follower.changes(TransactionQuery(), 60)
         txn = log.id()
         log.append(begun(txn))
@@ -63,7 +63,7 @@ def test_new_records_are_followed_in_their_order(log: Log) -> None:
 
 
 def test_only_matching_transactions_are_followed(log: Log) -> None:
-    with LogFollower(log.path) as follower:
+    with LogFollower(SqliteLogSnapshot(log.path)) as follower:
         good, bad, parked = log.id(), log.id(), log.id()
         log.append(begun(good), begun(bad, "refund"), begun(parked))
         log.append(
@@ -88,7 +88,7 @@ def test_only_matching_transactions_are_followed(log: Log) -> None:
 def test_one_transaction_is_followed_to_its_end(log: Log) -> None:
     txn = log.id()
     log.append(begun(txn))
-    with LogFollower(log.path) as follower:
+    with LogFollower(SqliteLogSnapshot(log.path)) as follower:
         changes = follower.transaction(txn, 60)
         assert told(changes, 1) == ["Begun"]
         log.begin("another")
@@ -100,12 +100,15 @@ def test_one_transaction_is_followed_to_its_end(log: Log) -> None:
 
 
 def test_an_unknown_transaction_cannot_be_watched(log: Log) -> None:
-    with LogFollower(log.path) as follower, pytest.raises(DefiniteError, match="no transaction"):
+    with (
+        LogFollower(SqliteLogSnapshot(log.path)) as follower,
+        pytest.raises(DefiniteError, match="no transaction"),
+    ):
         next(follower.transaction("0" * 32))
 
 
 def test_the_writer_may_restart_meanwhile(log: Log) -> None:
-    with LogFollower(log.path) as follower:
+    with LogFollower(SqliteLogSnapshot(log.path)) as follower:
         changes = follower.changes(TransactionQuery(), 60)
         log.reopen()
         log.take("second")

@@ -22,7 +22,7 @@ from raytx.orchestrator.deploy.attachment import Deployment, attach, attach_or_s
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.input_fields import fields_of
-from raytx.orchestrator.storage.data_directory import DeploymentRecord
+from raytx.orchestrator.storage.place import DeploymentRecord
 from unit.deploy.small_deployment import SmallDeployment, in_a_process
 
 STOCK = [{"sku": "MUG", "quantity": 1}]

@@ -28,8 +28,9 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 # 2025-11-22T18:40:00Z
 BEGAN_MS = 1_763_836_800_000
@@ -108,8 +109,8 @@ def begun(number: int, saga: str = "open_books", business_key: str = "") -> Begu
 
 def write_log(directory: DataDirectory, records: list[Record], paused: Act | None = None) -> None:
     directory.prepare()
-    directory.create_databases(shop.services, create_log)
-    store = LogStore(directory.log_path, "run", 7 * 24 * 3_600_000)
+    directory.create_stores(shop.by_service)
+    store = LogStore(SqliteLogTables(directory.log_path, "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
     store.append(
         [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], BEGAN_MS

@@ -11,12 +11,8 @@ import pytest
 from raytx.orchestrator.console.agent_client import RETRY_S_MAX, AgentClient, ConnectionState
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.data_directory import (
-    DIRECTORY_SCHEMA,
-    DataDirectory,
-    DeploymentRecord,
-    stopped,
-)
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, stopped
 from raytx.orchestrator.storage.processes import this_process
 
 WAIT_S = 60.0

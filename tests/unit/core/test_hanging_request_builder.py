@@ -13,7 +13,8 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.messages import OutcomeMessage, SubmitRequest
 from raytx.orchestrator.core.records import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.core.saga import Context, Saga, Step
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from simulation.small_cluster import ServiceModel
 
 if TYPE_CHECKING:
@@ -62,7 +63,9 @@ class Deployment:
         self.now_ms = 1_700_000_000_000
         self.services = {name: ServiceModel() for name in ("stock", "pay", "tell")}
         create_log(path)
-        self.log = LogStore(path, "run", 7 * 24 * 3_600_000, clock=lambda: self.now_ms)
+        self.log = LogStore(
+            SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000, clock=lambda: self.now_ms
+        )
         self.told: dict[int, OutcomeMessage] = {}
         self.lives = 0
         self.sequence = count(1)

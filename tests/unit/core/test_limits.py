@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, StrictInt
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import NotYet, Refused
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.cli.submit_file import Submission, read_submissions
 from raytx.orchestrator.core.admission import check_key
@@ -45,6 +45,7 @@ from raytx.orchestrator.limits import (
     is_open_ended,
 )
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from unit.core.coordinator_bench import CALLER, CoreBench, outcomes, saga, step
 
@@ -284,7 +285,7 @@ def test_the_message_of_a_refusal_is_cut_and_escaped() -> None:
 
 def test_a_result_that_is_too_long_refuses_the_step_and_changes_nothing(tmp_path: Path) -> None:
     create_store(tmp_path / "till.sqlite", "till")
-    store = Store(tmp_path / "till.sqlite", "till", "run")
+    store = Store(SqliteServiceTables(tmp_path / "till.sqlite", "till", "run"))
     try:
         runner = BatchRunner("till", Till().bound, store)
         for kind, operation in ((Kind.PREPARE, "put"), (Kind.PERFORM, "tell")):
@@ -312,7 +313,7 @@ def test_a_result_that_is_too_long_refuses_the_step_and_changes_nothing(tmp_path
 
 def test_the_message_of_a_handlers_error_is_cut(tmp_path: Path) -> None:
     create_store(tmp_path / "till.sqlite", "till")
-    store = Store(tmp_path / "till.sqlite", "till", "run")
+    store = Store(SqliteServiceTables(tmp_path / "till.sqlite", "till", "run"))
     try:
         command = Command(
             make_id(9, 1, 1, 1), "s", Kind.PREPARE, 1, 1, "put", encode_plain({"size": -1})

@@ -16,6 +16,7 @@ from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.messages import Command, OutcomeStatus
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from unit.shop.shop_in_process import Shop
@@ -53,7 +54,7 @@ def running(path: Path, app: App, incarnation: str) -> Iterator[Gated]:
 
 
 def found(path: Path, **query: Any) -> list[tuple[str, int, str, bool]]:
-    with closing(LogReader(path / "log" / "log.sqlite")) as log:
+    with closing(LogReader(SqliteLogSnapshot(path / "log" / "log.sqlite"))) as log:
         return sorted(
             (one.key, one.version, one.state, one.parked)
             for one in log.find(TransactionQuery(**query))
@@ -125,6 +126,6 @@ def test_new_transactions_always_run_the_highest_version(tmp_path: Path) -> None
 
 
 def _shown(path: Path, app: App, key: str) -> dict[str, Any]:
-    with closing(LogReader(path / "log" / "log.sqlite")) as log:
+    with closing(LogReader(SqliteLogSnapshot(path / "log" / "log.sqlite"))) as log:
         (one,) = [one for one in log.find(TransactionQuery()) if one.key == key]
     return timeline(path, app, one.transaction).to_json()

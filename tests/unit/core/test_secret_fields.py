@@ -12,12 +12,13 @@ from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.admin.timeline import _plain
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import Saga, decode_plain, encode_plain
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from unit.core.coordinator_bench import CoreBench, commands, step
 
@@ -112,7 +113,7 @@ def test_the_text_of_a_validation_error_does_not_contain_the_value(tmp_path: Pat
     assert CANARY not in redact(str(failure.value))
     assert f"input_value={REDACTED}, input_type=str" in redact(str(failure.value))
     create_store(tmp_path / "vault.sqlite", "vault")
-    store = Store(tmp_path / "vault.sqlite", "vault", "run")
+    store = Store(SqliteServiceTables(tmp_path / "vault.sqlite", "vault", "run"))
     try:
         command = Command(make_id(9, 1, 1, 1), "s", Kind.PREPARE, 1, 1, "open", encode_plain(LOGIN))
         (outcome,) = BatchRunner("vault", Vault().bound, store).run(

@@ -30,9 +30,9 @@ from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.runtime.input_fields import fields_of
-from raytx.orchestrator.storage.data_directory import (
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
-    DataDirectory,
     DeploymentRecord,
     starting_again,
     stopped,

@@ -7,7 +7,7 @@ import pytest
 
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.deploy.exposure import warnings_of
-from raytx.orchestrator.storage.data_directory import DIRECTORY_SCHEMA, DeploymentRecord, stopped
+from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, stopped
 from raytx.orchestrator.storage.processes import this_process
 
 

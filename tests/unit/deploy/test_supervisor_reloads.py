@@ -17,7 +17,8 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.reload import reload_code
 from raytx.orchestrator.deploy.start_stop import bring_down, bring_up
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import DeploymentRecord
 
 APP = "from raytx import App\napp = App([], [])\nTEXT = 'old'\n"
 RUN_S_MAX = 60.0

@@ -20,11 +20,8 @@ from raytx.loadgen.results.schema import Capacity
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.data_directory import (
-    DIRECTORY_SCHEMA,
-    DataDirectory,
-    DeploymentRecord,
-)
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
 from raytx.orchestrator.storage.processes import this_process
 from unit.shop.shop_in_process import Shop
 

@@ -16,7 +16,7 @@ import msgspec
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.call_thread import CallThread
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.shop import payment
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind
@@ -33,8 +33,9 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer
+from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
-from raytx.orchestrator.transaction_log.store import create_log
 
 NOW_MS = 1_700_000_000_000
 TIMES = 50
@@ -93,7 +94,7 @@ async def test_an_append_leaves_none(tmp_path: Path) -> None:
 
 async def test_a_batch_of_a_service_leaves_none(tmp_path: Path) -> None:
     create_store(tmp_path / "payment.sqlite", "payment")
-    store = Store(tmp_path / "payment.sqlite", "payment", "run")
+    store = Store(SqliteServiceTables(tmp_path / "payment.sqlite", "payment", "run"))
     runner = BatchRunner("payment", payment.Payment().bound, store)
     request = encode_plain({"lines": [{"account": "ann", "amount_minor": 5}]})
 

@@ -25,7 +25,8 @@ from raytx.orchestrator.serve import webhooks as module
 from raytx.orchestrator.serve.app import create_app
 from raytx.orchestrator.serve.webhooks import Webhooks
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
 from unit.console.site import BEGAN_MS, begun, transaction_id
 from unit.serve.api import FakeClient
 
@@ -45,8 +46,10 @@ class Log:
     def __init__(self, path):
         self.directory = DataDirectory(path)
         self.directory.prepare()
-        self.directory.create_databases(shop.services, create_log)
-        self._store = LogStore(self.directory.log_path, "run", 7 * 24 * 3_600_000)
+        self.directory.create_stores(shop.by_service)
+        self._store = LogStore(
+            SqliteLogTables(self.directory.log_path, "run"), "run", 7 * 24 * 3_600_000
+        )
         self._store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
         self._appends = 0
 

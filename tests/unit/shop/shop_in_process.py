@@ -12,7 +12,9 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.messages import SCHEMA_VERSION, Command, OutcomeMessage, SubmitRequest
 from raytx.orchestrator.core.records import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,10 +40,16 @@ class Shop:
         self.now_ms = START_MS
         directory = DataDirectory(path)
         directory.prepare()
-        directory.create_databases(app.services, create_log)
-        self.log = LogStore(directory.log_path, "run", RETENTION_MS, clock=lambda: self.now_ms)
+        directory.create_stores(app.by_service)
+        self.log = LogStore(
+            SqliteLogTables(directory.log_path, "run"),
+            "run",
+            RETENTION_MS,
+            clock=lambda: self.now_ms,
+        )
         self.stores = {
-            name: Store(directory.service_path(name), name, "run") for name in app.by_service
+            name: Store(SqliteServiceTables(directory.service_path(name), name, "run"))
+            for name in app.by_service
         }
         self.runners = {
             service.name: BatchRunner(service.name, service.bound, self.stores[service.name])  # type: ignore[attr-defined]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raytx.actors.runtime.ledger import Row, RowState, finished, prepared
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind
@@ -19,8 +19,14 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from unit.transaction_log.log_bench import DAY, NOW
 
 if TYPE_CHECKING:
@@ -44,21 +50,21 @@ TEMPLATE = new_disk()
 
 def open_log(disk: Disk, retention_ms: int = 7 * DAY, reserved: int = RESERVED) -> LogStore:
     return LogStore(
-        LOG,
+        SqliteLogTables(LOG, "run", files=disk.files, reserved_bytes=reserved),
         "run",
         retention_ms,
         clock=itertools.count(0, DAY).__next__,
-        files=disk.files,
-        reserved_bytes=reserved,
     )
 
 
 def open_store(disk: Disk, reserved: int = RESERVED) -> Store:
-    return Store(VAULT, "vault", "run", files=disk.files, reserved_bytes=reserved)
+    return Store(
+        SqliteServiceTables(VAULT, "vault", "run", files=disk.files, reserved_bytes=reserved)
+    )
 
 
 def read_store(disk: Disk) -> StoreReader:
-    return StoreReader(VAULT, files=disk.files)
+    return StoreReader(SqliteServiceSnapshot(VAULT, files=disk.files))
 
 
 class Shard:

@@ -8,6 +8,7 @@ import pytest
 
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, _check, create_database
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.storage.disk_bench import LOG, TEMPLATE
 
@@ -27,7 +28,9 @@ def test_every_flip_beside_the_named_values_is_refused_or_harmless() -> None:
             damaged[offset] ^= mask
             disk.store(str(LOG), bytes(damaged))
             try:
-                store = LogStore(LOG, "run", 10**12, files=disk.files, reserved_bytes=0)
+                store = LogStore(
+                    SqliteLogTables(LOG, "run", files=disk.files, reserved_bytes=0), "run", 10**12
+                )
             except DefiniteError:
                 refused += 1
             else:

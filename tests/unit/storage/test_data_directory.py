@@ -15,7 +15,8 @@ from raytx.orchestrator.core.settings import FaultSettings, Settings
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.import_path import import_path
-from raytx.orchestrator.storage.data_directory import DataDirectory, DeploymentRecord, stopped
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import DeploymentRecord, stopped
 from raytx.orchestrator.storage.processes import ProcessId, identify, this_process
 from raytx.orchestrator.storage.sqlite.database import create_database
 

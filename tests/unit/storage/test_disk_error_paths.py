@@ -36,8 +36,13 @@ from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_dat
 from raytx.orchestrator.storage.sqlite.disk import DataFile, RealFiles
 from raytx.orchestrator.storage.sqlite.disk_full import ReservedSpace
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path, read_mark
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"
 NOW = 1_700_000_000_000
@@ -202,7 +207,7 @@ def log(tmp_path: Path) -> Path:
     """A committed and a parked transaction; the second was parked twice and released once."""
     path = tmp_path / "log.sqlite"
     create_log(path)
-    store = LogStore(path, "run", 7 * 24 * 3_600_000)
+    store = LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
     records = [
         *(
@@ -228,7 +233,7 @@ def changed(path: Path, *statements: str) -> list[str]:
     for statement in statements:
         connection.execute(statement)
     connection.close()
-    reader = LogReader(path)
+    reader = LogReader(SqliteLogSnapshot(path))
     found = reader.verify()
     reader.close()
     return found

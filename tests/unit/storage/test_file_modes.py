@@ -18,9 +18,11 @@ from raytx.orchestrator.core.settings import LogLevel
 from raytx.orchestrator.deploy.ray_head import write_private
 from raytx.orchestrator.deploy.start_stop import _log_path
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 ROOT = Path(__file__).resolve().parents[3]
 PICKLING = frozenset({"pickle", "cloudpickle", "dill", "shelve", "joblib", "_pickle"})
@@ -36,17 +38,19 @@ def data(tmp_path: Path) -> Iterator[Path]:
     try:
         directory.prepare()
         lock = directory.lock()
-        directory.create_databases(app.services, create_log)
+        directory.create_stores(app.by_service)
         write_private(directory.token_path, "token")
         configure_logging("log", directory.path, LogLevel.INFO, stderr=False)
         log_event("serving")
         _log_path(directory)
         with (
-            closing(LogStore(directory.log_path, "run", 1)),
-            closing(LogReader(directory.log_path)),
+            closing(LogStore(SqliteLogTables(directory.log_path, "run"), "run", 1)),
+            closing(LogReader(directory.read_log())),
         ):
             stores = [
-                Store(directory.service_path(service.name), service.name, "run")
+                Store(
+                    SqliteServiceTables(directory.service_path(service.name), service.name, "run")
+                )
                 for service in app.services
             ]
             yield directory.path

@@ -10,20 +10,34 @@ from pathlib import Path
 
 import pytest
 
-from raytx.actors.runtime.store import SCHEMA_SQL, STORE_MIGRATIONS, Store, create_store, store_kind
+from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.log_rows import LOG_KIND, LOG_MIGRATIONS, LOG_SCHEMA
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    LOG_MIGRATIONS,
+    LOG_SCHEMA,
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.storage.sqlite.migrations import (
     Migration,
     check_readable,
     schema_after,
     statements,
 )
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SCHEMA_SQL,
+    STORE_MIGRATIONS,
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
+from raytx.orchestrator.storage.tables import LOG_KIND, service_kind
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedDisk
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from unit.storage.disk_bench import ended, put
 from unit.transaction_log.log_bench import Log
 
@@ -228,7 +242,10 @@ def test_the_next_program_opens_a_log_of_this_one(tmp_path: Path) -> None:
         database.connection.execute("INSERT INTO notes VALUES (?, 'kept')", (identity,))
         (count,) = database.connection.execute("SELECT count(*) FROM transactions").fetchone()
         assert count == 1
-    for opened in (lambda: LogStore(path, "run", 1), lambda: LogReader(path)):
+    for opened in (
+        lambda: LogStore(SqliteLogTables(path, "run"), "run", 1),
+        lambda: LogReader(SqliteLogSnapshot(path)),
+    ):
         with pytest.raises(DefiniteError, match="newer than this program; upgrade"):
             opened()
 
@@ -242,7 +259,7 @@ def test_a_log_of_the_first_program(tmp_path: Path) -> None:
     identity = log.begin("k")
     log.store.close()
     assert schema_of(path) == schema_after(LOG_MIGRATIONS)
-    with closing(LogReader(path)) as reader:
+    with closing(LogReader(SqliteLogSnapshot(path))) as reader:
         assert [one.transaction for one in reader.find(TransactionQuery())] == [identity]
         assert reader.verify() == []
 
@@ -250,28 +267,31 @@ def test_a_log_of_the_first_program(tmp_path: Path) -> None:
 def test_the_next_program_opens_a_service_of_this_one(tmp_path: Path) -> None:
     path = tmp_path / "vault.sqlite"
     create_store(path, "vault")
-    with closing(Store(path, "vault", "run")) as store:
+    with closing(Store(SqliteServiceTables(path, "vault", "run"))) as store:
         put(store, [ended(1)], {"stock": b"\x01"})
     with closing(
-        OwnedDatabase(path, store_kind("vault"), "run", migrations=NEXT_STORE)
+        OwnedDatabase(path, service_kind("vault"), "run", migrations=NEXT_STORE)
     ) as database:
         assert database.connection.execute("SELECT note FROM ledger").fetchall() == [("",)]
-    for opened in (lambda: Store(path, "vault", "run"), lambda: StoreReader(path)):
+    for opened in (
+        lambda: Store(SqliteServiceTables(path, "vault", "run")),
+        lambda: StoreReader(SqliteServiceSnapshot(path)),
+    ):
         with pytest.raises(DefiniteError, match="newer than this program; upgrade"):
             opened()
 
 
 def test_a_service_of_the_first_program(tmp_path: Path) -> None:
     path = tmp_path / "vault.sqlite"
-    create_database(path, SCHEMA_SQL, store_kind("vault"))
+    create_database(path, SCHEMA_SQL, service_kind("vault"))
     # It can also be read before this program has opened it.
-    with closing(StoreReader(path)) as reader:
+    with closing(StoreReader(SqliteServiceSnapshot(path))) as reader:
         assert list(reader.rows()) == []
     assert schema_of(path) == 1
-    with closing(Store(path, "vault", "run")) as store:
+    with closing(Store(SqliteServiceTables(path, "vault", "run"))) as store:
         put(store, [ended(1)], {"stock": b"\x01"})
     assert schema_of(path) == schema_after(STORE_MIGRATIONS)
-    with closing(StoreReader(path)) as reader:
+    with closing(StoreReader(SqliteServiceSnapshot(path))) as reader:
         assert [row.state for row in reader.rows()] == ["COMMITTED"]
 
 

@@ -9,14 +9,24 @@ from typing import TYPE_CHECKING, Literal
 import pytest
 
 from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Ended, Parked, Resolved
 from raytx.orchestrator.storage.sqlite.disk import RealFiles
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
+from raytx.orchestrator.storage.sqlite.service_tables import (
+    SqliteServiceSnapshot,
+    SqliteServiceTables,
+    create_store,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from unit.transaction_log.log_bench import COMMIT, NOW, Log, begun, decided
 
 if TYPE_CHECKING:
@@ -83,7 +93,9 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
     create_log(path)
     log = Log(path)
     log.store.close()
-    log.store = LogStore(path, "run", 10_000, clock=log.clock, files=watched)
+    log.store = LogStore(
+        SqliteLogTables(path, "run", files=watched), "run", 10_000, clock=log.clock
+    )
     log.take()
     ended, held, parked = log.begin("ended"), log.begin("held"), log.begin("parked")
     log.append(
@@ -99,8 +111,10 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
     log.store.register_store("payment", "uuid", 1)
     log.store.pause(Act("", ActKind.PAUSE, "ann", "", NOW, saga="order"), NOW)
     log.store.close()
-    log.store = LogStore(path, "run", 10_000, clock=log.clock, files=watched)
-    reader = LogReader(path, files=watched)
+    log.store = LogStore(
+        SqliteLogTables(path, "run", files=watched), "run", 10_000, clock=log.clock
+    )
+    reader = LogReader(SqliteLogSnapshot(path, files=watched))
     assert (reader.open_count(), reader.backlog(NOW).open) == (1, 1)
     reader.close()
     # The second one waits for its ledger.
@@ -120,7 +134,7 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
 def test_a_service_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
     path = tmp_path / "payment.sqlite"
     create_store(path, "payment")
-    store = Store(path, "payment", "run", files=watched)
+    store = Store(SqliteServiceTables(path, "payment", "run", files=watched))
     row = Row(
         make_id(NOW, 7, 1, 1),
         "pay",
@@ -140,7 +154,7 @@ def test_a_service_scans_no_large_table(tmp_path: Path, watched: Watched) -> Non
     store.write({key: row}, {}, {"account/ann": b"\x01", "account/bob": b"\x01"}, {7: 1})
     store.commit({key: row}, {"account/ann": b"\x01", "account/bob": b"\x01"})
     store.close()
-    store = Store(path, "payment", "run", files=watched)
+    store = Store(SqliteServiceTables(path, "payment", "run", files=watched))
     assert store.open_keys() == [key]
     assert store.value("account/ann") == b"\x01"
     store.begin()
@@ -153,7 +167,7 @@ def test_a_service_scans_no_large_table(tmp_path: Path, watched: Watched) -> Non
     assert store.retain(Retention(NOW + 120_000))
     store.commit({}, {})
     assert store.load([key]) == {}
-    reader = StoreReader(path, files=watched)
+    reader = StoreReader(SqliteServiceSnapshot(path, files=watched))
     assert list(reader.held()) == []
     reader.close()
     store.close()

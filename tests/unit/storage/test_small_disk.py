@@ -7,11 +7,17 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.actors.runtime.batch import BatchRunner, run_batch
-from raytx.actors.runtime.store import Retention, Store, create_store
+from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.records import Ended
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 from unit.actors.test_service import Vault
 from unit.storage.disk_bench import Shard
 from unit.storage.small_disk import fill, mount
@@ -35,7 +41,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 def test_the_log_refuses_finishes_and_resumes(disk: Path) -> None:
     path = disk / "log.sqlite"
     create_log(path)
-    shard = Shard(LogStore(path, "run", 7 * DAY, reserved_bytes=RESERVED))
+    shard = Shard(LogStore(SqliteLogTables(path, "run", reserved_bytes=RESERVED), "run", 7 * DAY))
     txns = [shard.id() for _ in range(400)]
     for txn in txns:
         assert statuses(shard.append(begun(txn, f"key {txn}"))) == ["STORED"]
@@ -49,7 +55,7 @@ def test_the_log_refuses_finishes_and_resumes(disk: Path) -> None:
     (disk / "filler").unlink()
     assert statuses(shard.append(begun(shard.id(), "later"), now_ms=LATER)) == ["STORED"]
     shard.store.close()
-    reader = LogReader(path)
+    reader = LogReader(SqliteLogSnapshot(path))
     assert reader.verify() == []
     assert reader.counts()["committed"] == len(txns)
     reader.close()
@@ -58,20 +64,20 @@ def test_the_log_refuses_finishes_and_resumes(disk: Path) -> None:
 def test_a_successor_opens_the_log_on_the_full_disk(disk: Path) -> None:
     path = disk / "log.sqlite"
     create_log(path)
-    shard = Shard(LogStore(path, "run", 7 * DAY, reserved_bytes=RESERVED))
+    shard = Shard(LogStore(SqliteLogTables(path, "run", reserved_bytes=RESERVED), "run", 7 * DAY))
     txns = [shard.id() for _ in range(100)]
     shard.append(*(begun(txn, f"key {txn}") for txn in txns))
     shard.store.close()
     fill(disk)
     with pytest.raises(OSError, match="No space"):
         # The last holder has emptied the lock file, so the new record needs room.
-        LogStore(path, "run", 7 * DAY, reserved_bytes=RESERVED)
+        LogStore(SqliteLogTables(path, "run", reserved_bytes=RESERVED), "run", 7 * DAY)
 
 
 def test_a_service_refuses_finishes_and_resumes(disk: Path) -> None:
     path = disk / "vault.sqlite"
     create_store(path, "vault")
-    store = Store(path, "vault", "run", reserved_bytes=RESERVED)
+    store = Store(SqliteServiceTables(path, "vault", "run", reserved_bytes=RESERVED))
     runner = BatchRunner("vault", Vault().bound, store)
 
     def run(*works: object, now_ms: int = NOW) -> list[tuple[Status, str]]:

@@ -8,7 +8,7 @@ import msgspec
 
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.metrics import ServiceMeter
-from raytx.actors.runtime.store import Store, create_store
+from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.records import (
@@ -22,6 +22,8 @@ from raytx.orchestrator.core.records import (
     encode,
 )
 from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.telemetry.metrics import (
     database_bytes,
     directory_bytes,
@@ -30,7 +32,6 @@ from raytx.orchestrator.telemetry.metrics import (
     total,
 )
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
-from raytx.orchestrator.transaction_log.store import create_log
 
 NOW_MS = 1_700_000_000_000
 
@@ -82,7 +83,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     create_store(path, "payment")
     doubts, meter = InDoubtTracker(1_000), ServiceMeter("payment", {"malformed": 2})
     assert set(meter.figures(None, doubts, 0)["metrics"]) == {"serving", "connections_refused"}
-    store = Store(path, "payment", "run")
+    store = Store(SqliteServiceTables(path, "payment", "run"))
     doubts.refresh(("a", "pay"), 0)
     doubts.refresh(("b", "pay"), 1_500)
     assert doubts.due(1_000, 10) == [("a", "pay")]

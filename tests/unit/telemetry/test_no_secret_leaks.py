@@ -97,7 +97,7 @@ def tops(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 def ask_commands(data: Path, answers: Path) -> None:
     """The output of every command that shows transactions of a deployment that is down."""
     runner, commands = CliRunner(), build_cli(APP)
-    with closing(LogReader(DataDirectory(data).log_path)) as log:
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
         found = log.find(TransactionQuery(limit=1_000))
     assert {one.state for one in found if not one.parked} == {"aborted", "committed"}
     assert any(one.parked for one in found)

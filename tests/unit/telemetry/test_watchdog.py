@@ -45,10 +45,10 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.sqlite.log_tables import create_log
 from raytx.orchestrator.telemetry import watchdog as watchdog_module
 from raytx.orchestrator.telemetry.watchdog import CHECKS, ProgressCounter, Watchdog
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
-from raytx.orchestrator.transaction_log.store import create_log
 
 STUCK_MS = 60_000
 PAUSE_S = STUCK_MS / 1_000 / CHECKS

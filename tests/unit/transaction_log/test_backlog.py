@@ -17,6 +17,11 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.transaction_log import queries as backlog_module
 from raytx.orchestrator.transaction_log.queries import (
     NO_BACKLOG,
@@ -25,7 +30,7 @@ from raytx.orchestrator.transaction_log.queries import (
     Backlog,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,13 +56,13 @@ HISTORY: list[Record] = [
 
 def backlog_at(path: Path) -> Callable[[int], Backlog]:
     create_log(path)
-    store = LogStore(path, "run", 7 * 24 * 3_600_000)
+    store = LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
     store.append(
         [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in HISTORY])], NOW
     )
     store.close()
-    return LogReader(path).backlog
+    return LogReader(SqliteLogSnapshot(path)).backlog
 
 
 def test_late_transactions_are_counted(tmp_path: Path) -> None:
@@ -77,10 +82,10 @@ def test_a_partial_count_of_parked_transactions_says_so(tmp_path: Path, monkeypa
     path = tmp_path / "log.sqlite"
     found = backlog_at(path)(NOW + 1_000)
     assert not found.parked_more
-    with closing(LogStore(path, "run", 7 * 24 * 3_600_000)) as store:
+    with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
         parked = Parked(COMMITTED, "notify", "NO", "", NOW, "mail")
         store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
-    found = LogReader(path).backlog(NOW + 1_000)
+    found = LogReader(SqliteLogSnapshot(path)).backlog(NOW + 1_000)
     # Both steps are of the newest transaction.
     assert (found.parked_more, sum(found.parked.values())) == (True, 2)
 
@@ -88,14 +93,14 @@ def test_a_partial_count_of_parked_transactions_says_so(tmp_path: Path, monkeypa
 def test_one_that_is_parked_undecided_is_not_late(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     backlog_at(path)
-    with closing(LogStore(path, "run", 7 * 24 * 3_600_000)) as store:
+    with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
         parked = Parked(UNDECIDED, "", "E_UNKNOWN_SAGA", "", NOW, "")
         store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
-    assert LogReader(path).backlog(DEADLINE_MS + OVERDUE_MS + 1).overdue == 0
+    assert LogReader(SqliteLogSnapshot(path)).backlog(DEADLINE_MS + OVERDUE_MS + 1).overdue == 0
 
 
 def test_an_empty_log_has_none(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     create_log(path)
-    LogStore(path, "run", 7 * 24 * 3_600_000).close()
-    assert LogReader(path).backlog(NOW) == NO_BACKLOG
+    LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000).close()
+    assert LogReader(SqliteLogSnapshot(path)).backlog(NOW) == NO_BACKLOG

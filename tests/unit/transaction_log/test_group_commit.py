@@ -20,10 +20,11 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage import writer_thread as writer_module
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.transaction_log import store as store_module
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -69,9 +70,9 @@ def sqlite_error(code: int) -> sqlite3.OperationalError:
 def full_store(path: Path) -> tuple[LogStore, AppendRequest]:
     """A log whose disk has no room for the next append."""
     create_log(path)
-    store = LogStore(path, "run", 10**9, reserved_bytes=0)
+    store = LogStore(SqliteLogTables(path, "run", reserved_bytes=0), "run", 10**9)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), 10**12)
-    connection = store._database.connection
+    connection = store.tables.database.connection
     (pages,) = connection.execute("PRAGMA page_count").fetchone()
     connection.execute(f"PRAGMA max_page_count = {pages}")
     begun = Begun(
@@ -149,7 +150,7 @@ async def test_after_a_full_disk_memory_holds_what_is_durable(tmp_path: Path) ->
         await writer.append(append)
     assert store.open_count == 0
     await writer.call(
-        lambda found: found._database.connection.execute("PRAGMA max_page_count = 100000")
+        lambda found: found.tables.database.connection.execute("PRAGMA max_page_count = 100000")
     )
     assert [result.status for result in (await writer.append(append)).results] == [
         AppendStatus.STORED

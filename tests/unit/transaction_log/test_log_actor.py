@@ -25,10 +25,11 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
+from raytx.orchestrator.storage.sqlite.log_tables import create_log
 from raytx.orchestrator.transaction_log import actor as actor_module
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.reader import TransactionQuery, TransactionSummary
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -24,8 +24,13 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.log_rows import crc_of, encode_record
 from raytx.orchestrator.storage.sqlite.database import create_database
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -75,7 +80,7 @@ HISTORY: list[Record] = [
 def path(tmp_path: Path) -> Path:
     found = tmp_path / "log.sqlite"
     create_log(found)
-    store = LogStore(found, "run", 7 * 24 * 3_600_000)
+    store = LogStore(SqliteLogTables(found, "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
     records = [EpochRecord(1, record) for record in HISTORY]
     store.append([AppendRequest(1, 0, "first", 1, records)], NOW)
@@ -85,7 +90,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def reader(path: Path) -> Iterator[LogReader]:
-    found = LogReader(path)
+    found = LogReader(SqliteLogSnapshot(path))
     yield found
     found.close()
 
@@ -150,14 +155,14 @@ def test_a_query_that_makes_no_sense_is_refused(reader: LogReader, query: Transa
 )
 def test_rare_transactions_are_found_by_an_index(path: Path, query: TransactionQuery) -> None:
     statements: list[str] = []
-    reader = LogReader(path)
-    reader._connection.set_trace_callback(statements.append)
+    reader = LogReader(SqliteLogSnapshot(path))
+    reader._sql.connection.set_trace_callback(statements.append)
     reader.find(query)
     statements = [one for one in statements if "FROM transactions WHERE" in one]
     assert statements
     for statement in statements:
         plan = " ".join(
-            row[3] for row in reader._connection.execute(f"EXPLAIN QUERY PLAN {statement}")
+            row[3] for row in reader._sql.connection.execute(f"EXPLAIN QUERY PLAN {statement}")
         )
         assert "INDEX transactions_" in plan or "PRIMARY KEY (txn=?)" in plan
     reader.close()
@@ -188,7 +193,7 @@ def test_a_transaction_that_aborted_and_is_parked_for_one_code_is_found_once(
     tmp_path: Path,
 ) -> None:
     create_log(tmp_path / "log.sqlite")
-    store = LogStore(tmp_path / "log.sqlite", "run", 7 * 24 * 3_600_000)
+    store = LogStore(SqliteLogTables(tmp_path / "log.sqlite", "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
     aborted = [
         Decided(txn, Decision.ABORT, NOW, "E_X", "no", "mail", "t", 1)
@@ -205,7 +210,7 @@ def test_a_transaction_that_aborted_and_is_parked_for_one_code_is_found_once(
         [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], NOW
     )
     store.close()
-    reader = LogReader(tmp_path / "log.sqlite")
+    reader = LogReader(SqliteLogSnapshot(tmp_path / "log.sqlite"))
     assert [one.transaction for one in reader.find(TransactionQuery(code="E_X"))] == [
         PARKED,
         PREPARING,
@@ -271,12 +276,12 @@ def test_counts(reader: LogReader) -> None:
 def test_another_kind_of_database_is_refused(tmp_path: Path) -> None:
     create_database(tmp_path / "shop.sqlite", "", "service")
     with pytest.raises(DefiniteError, match="not a transaction log but 'service'"):
-        LogReader(tmp_path / "shop.sqlite")
+        LogReader(SqliteLogSnapshot(tmp_path / "shop.sqlite"))
 
 
 def test_reading_does_not_disturb_the_writer(path: Path) -> None:
-    reader = LogReader(path)
-    store = LogStore(path, "run", 1_000)
+    reader = LogReader(SqliteLogSnapshot(path))
+    store = LogStore(SqliteLogTables(path, "run"), "run", 1_000)
     store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, Ended(COMMITTING, NOW))])], NOW)
     assert reader.open_count() == 3
     store.close()
@@ -371,7 +376,7 @@ def test_verify_finds(path: Path, damage: list[str], problem: str) -> None:
     for statement in damage:
         connection.execute(statement)
     connection.close()
-    reader = LogReader(path)
+    reader = LogReader(SqliteLogSnapshot(path))
     assert any(problem in found for found in reader.verify()), reader.verify()
     reader.close()
 
@@ -383,7 +388,7 @@ def test_verify_finds_a_flipped_byte_anywhere_in_a_record(path: Path, occurred) 
         flipped = bytearray(data)
         flipped[place] ^= 1
         connection.execute("UPDATE records SET data = ? WHERE sequence = 2", (bytes(flipped),))
-        reader = LogReader(path)
+        reader = LogReader(SqliteLogSnapshot(path))
         assert "record 2 is damaged: its checksum does not fit" in reader.verify()
         reader.close()
     connection.close()
@@ -397,6 +402,6 @@ def test_verify_stops_after_many_problems(path: Path) -> None:
         "SELECT 16 UNION ALL SELECT value + 1 FROM n WHERE value < 3000) SELECT value FROM n)"
     )
     connection.close()
-    reader = LogReader(path)
+    reader = LogReader(SqliteLogSnapshot(path))
     assert len(reader.verify()) == 100
     reader.close()

@@ -9,8 +9,8 @@ import pytest
 
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import Ended, Parked
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import create_log
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -132,7 +132,7 @@ def test_purging_forgets_what_ended_before_the_watermark(log: Log, occurred) -> 
         )
     young = log.begin("young", NOW + 40_000)
     assert [log.store.purge(NOW + 60_000, 4) for _ in range(4)] == [4, 4, 2, 0]
-    reader = LogReader(log.path)
+    reader = LogReader(SqliteLogSnapshot(log.path))
     assert [found.transaction for found in reader.iterate()] == [young]
     assert reader.by_key("old-3") is None
     assert reader.verify() == []
@@ -173,7 +173,7 @@ def sequences(log: Log) -> list[int]:
 
 
 def problems(log: Log) -> list[str]:
-    reader = LogReader(log.path)
+    reader = LogReader(SqliteLogSnapshot(log.path))
     found = reader.verify()
     reader.close()
     return found
@@ -185,7 +185,7 @@ def test_a_parked_transaction_keeps_its_own_records_and_no_others(
     log, parked = compacted
     assert sequences(log) == [1, 2, 3, 34]
     assert problems(log) == []
-    reader = LogReader(log.path)
+    reader = LogReader(SqliteLogSnapshot(log.path))
     assert len(reader.history(parked)) == 3
     reader.close()
     live = log.take().open

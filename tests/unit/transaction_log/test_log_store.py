@@ -18,8 +18,13 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -209,7 +214,7 @@ def test_what_ends_is_parked_no_more(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     log.append(Parked(txn, "pay", "E_X", "no", NOW), decided(txn, COMMIT), Ended(txn, NOW))
-    reader = LogReader(log.path)
+    reader = LogReader(SqliteLogSnapshot(log.path))
     assert reader.find(TransactionQuery(parked=True)) == []
     (found,) = reader.find(TransactionQuery(state="committed"))
     assert (found.transaction, found.parked) == (txn, False)
@@ -226,7 +231,7 @@ def test_a_late_cancel_of_an_earlier_epoch_is_fenced(log: Log) -> None:
 
 def test_an_error_that_is_no_full_disk_is_not_tried_again(log: Log) -> None:
     log.take()
-    connection = log.store._database.connection
+    connection = log.store.tables.database.connection
     connection.execute("PRAGMA query_only = 1")
     with pytest.raises(sqlite3.OperationalError, match="readonly"):
         log.store.register_store("payment", "u1", 1)
@@ -396,9 +401,9 @@ def test_a_damaged_tail_is_refused(path: Path, damage: str, message: str) -> Non
     connection.execute(damage)
     connection.close()
     with pytest.raises(DefiniteError, match=f"E_STORE_REFUSED.*{message}"):
-        LogStore(path, "run", DAY)
+        LogStore(SqliteLogTables(path, "run"), "run", DAY)
 
 
 def test_another_log_is_refused(path: Path) -> None:
     with pytest.raises(DefiniteError, match="E_STORE_REFUSED"):
-        LogStore(path, "run", DAY, expected_uuid="f" * 32)
+        LogStore(SqliteLogTables(path, "run", expected_uuid="f" * 32), "run", DAY)

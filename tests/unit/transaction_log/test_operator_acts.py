@@ -12,9 +12,9 @@ import pytest
 
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Decision, Ended, Parked, Resolved
-from raytx.orchestrator.transaction_log.operator_acts import KEPT_MS
+from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import create_log
+from raytx.orchestrator.transaction_log.store import ACTS_KEPT_MS
 from unit.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, Log, decided, statuses
 
 
@@ -44,7 +44,7 @@ def aborting(log: Log, key: str = "k") -> str:
 
 
 def read(log: Log) -> LogReader:
-    return LogReader(log.path)
+    return LogReader(SqliteLogSnapshot(log.path))
 
 
 def test_what_the_decision_requires_of_a_parked_step_is_stored(log: Log) -> None:
@@ -183,12 +183,12 @@ def test_acts_are_forgotten_after_more_than_a_year_but_for_the_newest(log: Log) 
     for kind in (ActKind.PAUSE, ActKind.RESUME):
         log.store.pause(Act("", kind, "ann", "why", NOW, saga="order"), NOW)
     # Every reading of the clock is this much later.
-    log.clock = itertools.count(0, 2 * KEPT_MS).__next__
+    log.clock = itertools.count(0, 2 * ACTS_KEPT_MS).__next__
     log.reopen()
-    log.store.purge(NOW + KEPT_MS, 100)
+    log.store.purge(NOW + ACTS_KEPT_MS, 100)
     with closing(read(log)) as reader:
         assert [one.number for one in reader.acts()] == [2, 1]
-    log.store.purge(NOW + KEPT_MS + 2 * DAY, 100)
+    log.store.purge(NOW + ACTS_KEPT_MS + 2 * DAY, 100)
     with closing(read(log)) as reader:
         assert [one.number for one in reader.acts()] == [2]
         assert reader.verify() == []

@@ -22,16 +22,23 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.storage.log_rows import LOG_KIND, LOG_SCHEMA
+from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
 from raytx.orchestrator.storage.sqlite.database import create_database
+from raytx.orchestrator.storage.sqlite.log_tables import (
+    LOG_SCHEMA,
+    SqliteLogSnapshot,
+    SqliteLogTables,
+    create_log,
+)
+from raytx.orchestrator.storage.tables import LOG_KIND
 from raytx.orchestrator.transaction_log.queries import lookup
 from raytx.orchestrator.transaction_log.reader import (
     LogReader,
     TransactionQuery,
     TransactionSummary,
 )
-from raytx.orchestrator.transaction_log.store import LogStore, create_log
-from raytx.orchestrator.transaction_log.time_index import BUCKET_DIGITS, TimeIndex, buckets_with
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.transaction_log.time_index import TimeIndex, buckets_with
 
 NOW = 1_700_000_000_000
 WEEK_MS = 7 * 24 * 3_600_000
@@ -82,7 +89,7 @@ def history(seed: int = 1) -> list[Record]:
 
 
 def write(path: Path, records: list[Record], retention_ms: int = WEEK_MS) -> None:
-    with closing(LogStore(path, "run", retention_ms)) as store:
+    with closing(LogStore(SqliteLogTables(path, "run"), "run", retention_ms)) as store:
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
         for sequence, start in enumerate(range(0, len(records), 7), 1):
             batch = [EpochRecord(1, record) for record in records[start : start + 7]]
@@ -136,7 +143,7 @@ def test_queries_find_what_a_scan_finds(path: Path) -> None:
     ]
     states = [None, "open", "preparing", "committing", "committed", "aborting", "aborted"]
     nonempty = 0
-    with closing(LogReader(path)) as reader:
+    with closing(LogReader(SqliteLogSnapshot(path))) as reader:
         every = list(reader.iterate())[::-1]
         parked = {
             one.transaction: one.parked_steps
@@ -165,7 +172,7 @@ def test_queries_find_what_a_scan_finds(path: Path) -> None:
 
 @pytest.mark.parametrize("key", ["order-3", "key-17", "key-999"])
 def test_by_key(path: Path, key: str) -> None:
-    with closing(LogReader(path)) as reader:
+    with closing(LogReader(SqliteLogSnapshot(path))) as reader:
         expected = [
             one.transaction
             for one in list(reader.iterate())[::-1]
@@ -188,14 +195,14 @@ def test_by_key(path: Path, key: str) -> None:
 )
 def test_no_list_reads_the_whole_table(path: Path, query: TransactionQuery) -> None:
     statements: list[str] = []
-    with closing(LogReader(path)) as reader:
-        reader._connection.set_trace_callback(statements.append)
+    with closing(LogReader(SqliteLogSnapshot(path))) as reader:
+        reader._sql.connection.set_trace_callback(statements.append)
         reader.find(query)
-        reader._connection.set_trace_callback(None)
+        reader._sql.connection.set_trace_callback(None)
         plans = [
             row[3]
             for one in statements
-            for row in reader._connection.execute(f"EXPLAIN QUERY PLAN {one}")
+            for row in reader._sql.connection.execute(f"EXPLAIN QUERY PLAN {one}")
         ]
     assert plans
     assert [
@@ -206,18 +213,18 @@ def test_no_list_reads_the_whole_table(path: Path, query: TransactionQuery) -> N
 def test_a_log_of_the_first_schema_gets_its_time_index(tmp_path: Path, path: Path) -> None:
     old = tmp_path / "log.sqlite"
     create_database(old, LOG_SCHEMA, LOG_KIND)
-    with closing(LogReader(path)) as reader:
+    with closing(LogReader(SqliteLogSnapshot(path))) as reader:
         source = {
-            table: reader._connection.execute(f"SELECT * FROM {table}").fetchall()
+            table: reader._sql.connection.execute(f"SELECT * FROM {table}").fetchall()
             for table in ("records", "transactions", "keys", "parkings", "partitions", "shards")
         }
-        index = reader._connection.execute("SELECT * FROM facets").fetchall()
+        index = reader._sql.connection.execute("SELECT * FROM facets").fetchall()
         last = reader.last_record
     _fill(old, source, last)
-    with closing(LogStore(old, "run", WEEK_MS)):
+    with closing(LogStore(SqliteLogTables(old, "run"), "run", WEEK_MS)):
         pass
-    with closing(LogReader(old)) as reader:
-        assert reader._connection.execute("SELECT * FROM facets").fetchall() == index
+    with closing(LogReader(SqliteLogSnapshot(old))) as reader:
+        assert reader._sql.connection.execute("SELECT * FROM facets").fetchall() == index
 
 
 def _fill(path: Path, source: dict[str, list[tuple[object, ...]]], last: int) -> None:
@@ -233,17 +240,23 @@ def test_a_time_bucket_is_deleted_with_its_last_transaction(tmp_path: Path) -> N
     log = tmp_path / "log.sqlite"
     create_log(log)
     write(log, history())
-    with closing(LogReader(log)) as reader:
-        before = {row[0] for row in reader._connection.execute("SELECT stretch FROM facets")}
-    with closing(LogStore(log, "run", 1_000, clock=itertools.count(0, WEEK_MS).__next__)) as store:
+    with closing(LogReader(SqliteLogSnapshot(log))) as reader:
+        before = {row[0] for row in reader._sql.connection.execute("SELECT stretch FROM facets")}
+    with closing(
+        LogStore(
+            SqliteLogTables(log, "run"), "run", 1_000, clock=itertools.count(0, WEEK_MS).__next__
+        )
+    ) as store:
         later_ms = NOW + WEEK_MS
         for _ in range(3):
             store.purge(later_ms, 1_000)
             later_ms += WEEK_MS
-    with closing(LogReader(log)) as reader:
+    with closing(LogReader(SqliteLogSnapshot(log))) as reader:
         left = {one.transaction[:BUCKET_DIGITS] for one in reader.iterate()}
         assert 0 < len(left) < len(before)
-        assert {row[0] for row in reader._connection.execute("SELECT stretch FROM facets")} == left
+        assert {
+            row[0] for row in reader._sql.connection.execute("SELECT stretch FROM facets")
+        } == left
 
 
 def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> None:
@@ -251,15 +264,15 @@ def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> N
     create_log(log)
     txn = make_id(NOW, 7, 1, 1)
     begun = Begun(txn, "k", b"", "order", 1, b"", NOW, NOW + 1, 1)
-    with closing(LogStore(log, "run", WEEK_MS)) as store:
+    with closing(LogStore(SqliteLogTables(log, "run"), "run", WEEK_MS)) as store:
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
         request = AppendRequest(1, 0, "first", 1, [EpochRecord(1, begun)])
-        commit, store._database.commit = store._database.commit, _fails
+        commit, store.tables.database.commit = store.tables.database.commit, _fails
         with pytest.raises(sqlite3.OperationalError):
             store.append([request], NOW)
-        store._database.commit = commit
+        store.tables.database.commit = commit
         store.append([request], NOW)
-    with closing(LogReader(log)) as reader:
+    with closing(LogReader(SqliteLogSnapshot(log))) as reader:
         assert [one.transaction for one in reader.find(TransactionQuery(saga="order"))] == [txn]
 
 
@@ -301,7 +314,7 @@ def far_apart(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for number in range(APART):
         txn, saga = id_apart(number), "audit" if number == RARE_AT else "order"
         records.append(Begun(txn, f"key-{number}", b"f" * 16, saga, 1, b"", NOW, NOW + 1, 1, ""))
-    with closing(LogStore(found, "run", WEEK_MS)) as store:
+    with closing(LogStore(SqliteLogTables(found, "run"), "run", WEEK_MS)) as store:
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
         store.append(
             [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], NOW
@@ -337,7 +350,7 @@ def test_of_two_bounds_the_narrower_one_is_searched_from(
     def count() -> None:
         steps[0] += 1
 
-    with closing(LogReader(far_apart)) as log:
+    with closing(LogReader(SqliteLogSnapshot(far_apart))) as log:
         log._connection.set_progress_handler(count, 1)
         assert [one.transaction for one in log.find(query)] == [
             id_apart(number) for number in expected
@@ -359,5 +372,5 @@ def test_of_two_bounds_the_narrower_one_is_searched_from(
 def test_one_transaction_is_held_against_the_bounds_too(
     far_apart: Path, query: TransactionQuery, fits_it: bool
 ) -> None:
-    with closing(LogReader(far_apart)) as log:
+    with closing(LogReader(SqliteLogSnapshot(far_apart))) as log:
         assert (lookup(log._connection, id_apart(200), query) is not None) is fits_it

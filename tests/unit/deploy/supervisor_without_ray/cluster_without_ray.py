@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.runtime.app import load_app
-from raytx.orchestrator.storage.data_directory import (
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
-    DataDirectory,
     DeploymentRecord,
     starting_again,
     stopped,
 )
 from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.transaction_log.store import create_log
+from raytx.orchestrator.storage.sqlite.log_tables import create_log
 
 
 class Supervision(NamedTuple):

@@ -1,0 +1,31 @@
+"""Chooses the engine by what `--data` names: a directory, or a PostgreSQL database."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.postgres.url import find_url
+
+
+def place_at(data: Path | str) -> Place:
+    """Return the place that a path or a URL names; nothing is opened yet.
+
+    Both `Place.data` and `Place.path` name their place again.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, the URL is wrong; E_CONFIG, the driver is not installed.
+    """
+    url = find_url(data)
+    if url is None:
+        return DataDirectory(data)
+    try:
+        from raytx.orchestrator.storage.postgres.place import PostgresPlace  # noqa: PLC0415 - psycopg is an extra
+    except ImportError as error:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"data: PostgreSQL needs psycopg ({error}): install raytx with its extra `postgres`",
+        ) from None
+    return PostgresPlace(url)

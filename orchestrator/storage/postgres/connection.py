@@ -1,0 +1,194 @@
+r"""Connections to a deployment's database, and how values get there and back.
+
+PostgreSQL's text cannot hold the character \0, which a key or a message may have. So \0 is stored
+as \1\1, and \1 as \1\2; that keeps the order of texts.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+from functools import lru_cache, partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import psycopg
+from psycopg.adapt import Dumper, Loader
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq import Format
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.storage.tables import Columns, Sql
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from psycopg.abc import Buffer
+
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+# Unless the URL says otherwise: a server that has vanished is given up within seconds
+_DEFAULTS: Final = {
+    "connect_timeout": os.environ.get("PGCONNECT_TIMEOUT", "3"),
+    "target_session_attrs": "read-write",
+    "tcp_user_timeout": "5000",
+    "keepalives_idle": "2",
+    "keepalives_interval": "1",
+    "keepalives_count": "3",
+}
+# Whatever server, database and role have set
+_SESSION: Final = """
+SET search_path = "{schema}";
+SET default_transaction_isolation = 'read committed';
+SET statement_timeout = 0;
+SET lock_timeout = 0;
+SET jit = off;
+SET client_min_messages = warning;
+SET idle_in_transaction_session_timeout = '10s';
+SET tcp_keepalives_idle = 2;
+SET tcp_keepalives_interval = 1;
+SET tcp_keepalives_count = 5;
+SELECT set_config('synchronous_commit', 'on', false)
+WHERE current_setting('synchronous_commit') <> 'remote_apply'
+"""
+# By the beginning of their SQLSTATE: connection, read-only server, idle session, deadlock, no disk
+# or memory, lock, shutdown or cancel, I/O
+_PASSING: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
+_OIDS: Final = {"bigint": 20, "bytea": 17, "text": 25}
+_ESCAPED = re.compile("\1([\1\2])")
+_pack_header = struct.Struct(">5i").pack
+_pack_length = struct.Struct(">i").pack
+_pack_bigint = partial(struct.Struct(">iq").pack, 8)
+
+
+class PostgresSql(Sql):
+    """Reads whose `rows` go to PostgreSQL."""
+
+    def rows_in(self, query: str, values: Sequence[str] | Sequence[bytes]) -> list[Columns]:
+        """See `Sql`; it is one round trip."""
+        if not values:
+            return []
+        kind = "text" if isinstance(values[0], str) else "bytea"
+        return self.rows(f"{query.removesuffix('IN')} = ANY(?::{kind}[])", [array(kind, values)])
+
+
+class Connection(PostgresSql):
+    """One connection in autocommit mode; every method may raise `psycopg.Error`.
+
+    Args:
+        url: of the deployment.
+        role: what `pg_stat_activity` shows.
+        options: of libpq, whatever the URL says.
+
+    Attributes:
+        driver: psycopg's connection.
+    """
+
+    def __init__(self, url: DatabaseUrl, role: str, **options: str) -> None:
+        chosen: dict[str, Any] = {"application_name": f"raytx/{role}", **_DEFAULTS}
+        chosen |= conninfo_to_dict(url.conninfo) | url.secrets() | options
+        chosen["client_encoding"] = "UTF8"
+        self.driver = psycopg.connect(autocommit=True, **chosen)
+        try:
+            self._cursor = psycopg.RawCursor(self.driver)
+            self._cursor.adapters.register_loader("text", _TextLoader)
+            self._cursor.adapters.register_dumper(Array, _ArrayDumper)
+            self.script(_SESSION.format(schema=url.schema))
+        except BaseException:
+            self.close()
+            raise
+
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        """Run one statement; returns its rows, if it has any."""
+        escaped = [_escape(one) if isinstance(one, str) else one for one in values]
+        prepare = None if values and not query.startswith("DECLARE") else False
+        cursor = self._cursor.execute(_numbered(query), escaped, binary=True, prepare=prepare)
+        return [] if cursor.rownumber is None else cursor.fetchall()
+
+    def script(self, statements: str) -> None:
+        """Run statements without values, in one round trip."""
+        self._cursor.execute(statements.encode(), prepare=False)
+
+    def close(self) -> None:
+        """Close it; the server undoes an open transaction."""
+        self.driver.close()
+
+
+class Array(NamedTuple):
+    """An array in PostgreSQL's binary form; the statement has to say of which type."""
+
+    data: bytes
+
+
+def array(kind: str, values: Sequence[Any]) -> Array:
+    """Encode values of type "bigint", "bytea" or "text".
+
+    psycopg's own encoding of lists runs Python code for each element, several times.
+    """
+    header = _pack_header(1, 0, _OIDS[kind], len(values), 1)
+    if kind == "bigint":
+        return Array(header + b"".join(map(_pack_bigint, values)))
+    if kind == "text":
+        joined = "".join(values)
+        texts = map(_escape, values) if "\0" in joined or "\1" in joined else values
+        values = list(map(str.encode, texts))
+    parts = [header] * (2 * len(values) + 1)
+    parts[1::2] = map(_pack_length, map(len, values))
+    parts[2::2] = values
+    return Array(b"".join(parts))
+
+
+def may_pass(error: psycopg.Error) -> bool:
+    """Whether the same call may succeed later, on a new connection."""
+    if error.sqlstate is None:
+        return isinstance(error, psycopg.OperationalError)
+    return error.sqlstate.startswith(_PASSING)
+
+
+def describe(error: psycopg.Error) -> str:
+    """What went wrong, in one line, without the values of the statement."""
+    return error.diag.message_primary or str(error).strip().partition("\n")[0]
+
+
+def user_error(url: DatabaseUrl, error: psycopg.Error) -> RaytxError:
+    """The error for a command that could not use the database."""
+    if may_pass(error):
+        return IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"{url.text}: {describe(error)}; check the server, the URL and the password",
+        )
+    return DefiniteError(ErrorCode.DATA_DIR, f"{url.text}: {describe(error)}")
+
+
+def damaged(name: str, reason: str) -> DefiniteError:
+    """E_STORE_REFUSED for tables that are damaged, lost or replaced."""
+    return DefiniteError(
+        ErrorCode.STORE_REFUSED,
+        f"{name}: {reason}; restore the newest copy of the whole schema, never a part of it",
+    )
+
+
+class _ArrayDumper(Dumper):
+    format = Format.BINARY
+
+    def dump(self, obj: Array) -> bytes:
+        return obj.data
+
+
+class _TextLoader(Loader):
+    format = Format.BINARY
+
+    def load(self, data: Buffer) -> str:
+        text = str(data, "utf-8")
+        return _ESCAPED.sub(lambda found: chr(ord(found[1]) - 1), text) if "\1" in text else text
+
+
+def _escape(text: str) -> str:
+    return text.replace("\1", "\1\2").replace("\0", "\1\1")
+
+
+@lru_cache(maxsize=512)
+def _numbered(query: str) -> bytes:
+    numbers = count(1)
+    return re.sub(r"\?", lambda _: f"${next(numbers)}", query).encode()

@@ -1,0 +1,126 @@
+"""The transaction log's tables in PostgreSQL: how they are written and purged."""
+
+# ruff: noqa: D102, S608 - the port explains the methods; statements are made of constants
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, digest_of_key
+from raytx.orchestrator.storage.postgres.connection import Connection, array
+from raytx.orchestrator.storage.postgres.days import (
+    Kept,
+    bounds_of,
+    days_of,
+    drop_day,
+    expired,
+    has_others,
+    partition_of,
+    unless_read,
+)
+from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
+from raytx.orchestrator.storage.postgres.tables import PostgresTables
+from raytx.orchestrator.storage.postgres.turn_function import (
+    Statement,
+    delete,
+    insert,
+    update,
+    upsert,
+)
+from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, UNSETTLED, SqlLogTables
+from raytx.orchestrator.storage.tables import LogChanges
+
+_DECIDED = "state, decided_sequence, decided_ms, attempts"
+_KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
+
+
+class PostgresLogTables(PostgresTables, SqlLogTables):
+    """The log's tables, open for their owner."""
+
+    _STATEMENTS: ClassVar[Mapping[str, Statement]] = {
+        "records": insert("records", "sequence, crc, data, txn"),
+        "begun": insert(
+            "transactions",
+            "txn, key, saga, version, business_key, partition, began_ms, deadline_ms, "
+            "begun_sequence",
+        ),
+        "keys": insert("keys", "digest, begun_sequence, txn"),
+        "committed": update("transactions", _DECIDED, "txn"),
+        "aborted": update("transactions", f"{_DECIDED}, code, message, service, step", "txn"),
+        "parked": update("transactions", "parked", "txn"),
+        "ended": update("transactions", "state, ended_sequence, ended_ms", "txn"),
+        "recovered": update("transactions", "recoveries, taken_sequence", "txn"),
+        "parkings": insert("parkings", "txn, sequence"),
+        "resolutions": upsert("resolutions", "txn, step", "sequence, awaited"),
+        "settled": delete("resolutions", "txn, step"),
+        "acts": insert("acts", "number, txn, at_ms, crc, data"),
+        "facets": insert("facets", "facet, stretch", "ON CONFLICT DO NOTHING"),
+        "paused": insert("pauses", "saga, service, data"),
+        "resumed": delete("pauses", "saga, service"),
+        "owners": upsert("partitions", "partition", "shard, epoch, incarnation"),
+        "shards": upsert("shards", "shard", "run, incarnation, takes, last_sequence"),
+        "stores": upsert("stores", "name", "uuid, sequence"),
+        "meta": upsert("meta", "name", "value"),
+    }
+
+    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
+        dropped = set()
+
+        def forget(connection: Connection) -> None:
+            connection.rows(FORGET_ACTS, [acts_before_ms, limit])
+            with unless_read(connection):
+                # One day a turn, so that appends wait for no more
+                for day in expired(self._days, watermark_ms):
+                    if self._drop(connection, day, watermark_ms):
+                        dropped.add(day)
+                        break
+
+        self._maintain(forget)
+        return limit if dropped else 0
+
+    def _check(self) -> None:
+        self._check_tail()
+
+    def _days_of(self, changes: LogChanges) -> set[int]:
+        return days_of(row[0] for row in changes.begun)
+
+    def _decisions_in(self, changes: LogChanges) -> int:
+        return len(changes.committed) + len(changes.aborted)
+
+    def _drop(self, connection: Connection, day: int, watermark_ms: int) -> bool:
+        """Drop the expired transactions of a day; returns whether it had any."""
+        partition = partition_of("transactions", day)
+        rows = connection.rows(
+            f"{_KEPT} {partition} WHERE ended_sequence = 0 "
+            f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({UNSETTLED})) "
+            f"UNION {_KEPT} {partition} WHERE ended_ms - began_ms > {LATE_MS} AND ended_ms >= ?",
+            [watermark_ms],
+        )
+        ids = [row[0] for row in rows]
+        if ids and not has_others(connection, partition, ids):
+            return False
+        others, values = (
+            "txn >= ? AND txn < ? AND txn <> ALL(?::text[])",
+            [*bounds_of(day), array("text", ids)],
+        )
+        # Below the base, records may have gaps
+        newest = connection.value(
+            f"SELECT sequence FROM records WHERE {others} ORDER BY sequence DESC LIMIT 1", values
+        )
+        base = max(self.meta("base_sequence"), (newest or 0) + 1)
+        write_meta(connection, self._store, "base_sequence", base)
+        for table in ("parkings", "resolutions"):
+            connection.rows(f"DELETE FROM {table} WHERE {others}", values)
+        sequences = [one for row in rows for one in row[2:]]
+        sequences += [
+            one for (one,) in connection.rows_in("SELECT sequence FROM parkings WHERE txn IN", ids)
+        ]
+        kept = {
+            "transactions": Kept("txn", "text", ids),
+            "records": Kept("sequence", "bigint", sequences),
+            "keys": Kept("digest", "bytea", [digest_of_key(row[1]) for row in rows]),
+            "facets": Kept("stretch", "text", [txn[:BUCKET_DIGITS] for txn in ids]),
+        }
+        drop_day(connection, self._store, day, kept)
+        return True

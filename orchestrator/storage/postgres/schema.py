@@ -1,0 +1,254 @@
+"""The tables of a deployment in PostgreSQL.
+
+Those of the log and of a service have the names and columns that they have in SQLite, so that one
+reader serves both. `records` and `keys` name the transaction too, by which they are partitioned.
+"""
+
+# ruff: noqa: S608 - statements are made of constants and the names of tables
+
+from __future__ import annotations
+
+import re
+import uuid
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.connection import Connection, damaged
+from raytx.orchestrator.storage.tables import LOG_KIND, Sql
+
+if TYPE_CHECKING:
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+# Rises with every change of the tables, which needs a migration then
+SCHEMA_VERSION: Final = 1
+SERVER_VERSION_MIN: Final = 14
+# A transaction that takes longer to end is in the index `transactions_late`
+LATE_MS: Final = 3_600_000
+# The SQLSTATE of a claim that is refused
+NOT_OWNER: Final = "RX001"
+# The tables that have a partition for each day
+LOG_BY_DAY: Final = ("transactions", "records", "keys", "facets")
+SERVICE_BY_DAY: Final = ("ledger",)
+
+# Ids and keys are sorted by their bytes, as in Python and SQLite
+_TEXT: Final = 'text COLLATE "C" NOT NULL'
+_NUMBER: Final = "bigint NOT NULL"
+_DEPLOYMENT: Final = f"""
+CREATE TABLE deployment (
+    one boolean PRIMARY KEY DEFAULT true CHECK (one),
+    schema {_NUMBER},
+    run {_TEXT} DEFAULT ''  -- only its actors may open a store; '' = any
+);
+INSERT INTO deployment (schema) VALUES ({SCHEMA_VERSION});
+CREATE TABLE catalog (
+    store bigint PRIMARY KEY,
+    kind {_TEXT} UNIQUE,
+    prefix {_TEXT},  -- of its tables
+    uuid {_TEXT},
+    epoch {_NUMBER} DEFAULT 0,  -- openings
+    run {_TEXT} DEFAULT '',
+    opens {_NUMBER} DEFAULT 0  -- openings in that run
+);
+CREATE TABLE turns (  -- the newest ones of each store
+    store {_NUMBER},
+    number {_NUMBER},
+    owner {_NUMBER},  -- drawn at random: an epoch may be given again after a failover
+    decisions {_NUMBER},  -- up to this turn
+    at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (store, number)
+);
+CREATE TABLE days (store {_NUMBER}, day {_NUMBER}, PRIMARY KEY (store, day));
+CREATE TABLE histories (
+    floor bigint PRIMARY KEY,  -- no lower epoch counts in it
+    origin {_TEXT},
+    lineage {_TEXT},
+    began timestamptz NOT NULL DEFAULT now()
+);
+CREATE TABLE losses (  -- the last turn that a store had when a history began, and what it lacks
+    history {_NUMBER},
+    store {_NUMBER},
+    turn {_NUMBER},
+    decisions {_NUMBER},
+    at timestamptz NOT NULL,
+    lost_turns bigint,  -- NULL: no owner has reported it
+    lost_decisions bigint,
+    PRIMARY KEY (history, store)
+);
+-- claim(store, number, owner, decisions, history): false if this owner has that turn already
+CREATE FUNCTION claim(bigint, bigint, bigint, bigint, bigint) RETURNS boolean
+LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO turns VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING;
+    IF NOT FOUND THEN
+        -- A write, so that this commit waits until a synchronous standby has the first one
+        UPDATE turns SET owner = owner WHERE store = $1 AND number = $2 AND owner = $3;
+        IF FOUND THEN RETURN false; END IF;
+    -- A number is also free when it is so old that it was deleted, or when it was lost
+    ELSIF EXISTS (SELECT FROM turns WHERE store = $1 AND number = $2 - 1 AND owner = $3)
+        AND $5 = (SELECT max(floor) FROM histories) THEN
+        IF $2 % 500 = 0 THEN DELETE FROM turns WHERE store = $1 AND number < $2 - 500; END IF;
+        RETURN true;
+    END IF;
+    RAISE 'turn % of store % is not this owner''s', $2, $1 USING ERRCODE = '{NOT_OWNER}';
+END $$;
+"""
+_META: Final = f"CREATE TABLE {{p}}meta (name {_TEXT} PRIMARY KEY, value bytea NOT NULL);"
+_LOG: Final = f"""
+CREATE TABLE records (sequence {_NUMBER}, crc {_NUMBER}, data bytea NOT NULL, txn {_TEXT})
+    PARTITION BY RANGE (txn);
+CREATE INDEX ON records (sequence);
+CREATE TABLE transactions (
+    txn {_TEXT} PRIMARY KEY, key {_TEXT}, saga {_TEXT}, version {_NUMBER}, business_key {_TEXT},
+    partition {_NUMBER}, began_ms {_NUMBER}, deadline_ms {_NUMBER}, begun_sequence {_NUMBER},
+    state {_NUMBER} DEFAULT 0, decided_sequence {_NUMBER} DEFAULT 0, decided_ms {_NUMBER} DEFAULT 0,
+    code {_TEXT} DEFAULT '', message {_TEXT} DEFAULT '', service {_TEXT} DEFAULT '',
+    step {_TEXT} DEFAULT '', attempts {_NUMBER} DEFAULT 0, ended_sequence {_NUMBER} DEFAULT 0,
+    ended_ms {_NUMBER} DEFAULT 0, parked {_NUMBER} DEFAULT 0, recoveries {_NUMBER} DEFAULT 0,
+    taken_sequence {_NUMBER} DEFAULT 0
+) PARTITION BY RANGE (txn);
+CREATE INDEX transactions_open ON transactions (txn) WHERE ended_sequence = 0;
+CREATE INDEX transactions_parked ON transactions (txn) WHERE parked > 0;
+CREATE INDEX transactions_late ON transactions (txn) WHERE ended_ms - began_ms > {LATE_MS};
+CREATE INDEX transactions_business_key ON transactions (business_key) WHERE business_key != '';
+-- Not unique, which it cannot be across days: the log's one owner looks in all of them first
+CREATE TABLE keys (digest bytea NOT NULL, begun_sequence {_NUMBER}, txn {_TEXT})
+    PARTITION BY RANGE (txn);
+CREATE INDEX ON keys (digest);
+CREATE TABLE facets (facet {_TEXT}, stretch {_TEXT}, PRIMARY KEY (facet, stretch))
+    PARTITION BY RANGE (stretch);
+CREATE TABLE parkings (txn {_TEXT}, sequence {_NUMBER}, PRIMARY KEY (txn, sequence));
+CREATE TABLE resolutions (
+    txn {_TEXT}, step {_TEXT}, sequence {_NUMBER}, awaited {_NUMBER}, PRIMARY KEY (txn, step)
+);
+CREATE TABLE acts (
+    number bigint PRIMARY KEY, txn {_TEXT}, at_ms {_NUMBER}, crc {_NUMBER}, data bytea NOT NULL
+);
+CREATE INDEX ON acts (txn);
+CREATE TABLE pauses (
+    saga {_TEXT}, service {_TEXT}, data bytea NOT NULL, PRIMARY KEY (saga, service)
+);
+CREATE TABLE partitions (
+    partition bigint PRIMARY KEY, shard {_NUMBER}, epoch {_NUMBER}, incarnation {_TEXT}
+);
+CREATE TABLE shards (
+    shard bigint PRIMARY KEY, run {_TEXT}, incarnation {_TEXT}, takes {_NUMBER},
+    last_sequence {_NUMBER}
+);
+CREATE TABLE stores (name {_TEXT} PRIMARY KEY, uuid {_TEXT}, sequence {_NUMBER});
+"""
+_SERVICE: Final = f"""
+CREATE TABLE {{p}}ledger (
+    txn {_TEXT}, step {_TEXT}, operation {_TEXT}, state {_NUMBER}, fingerprint bytea NOT NULL,
+    request bytea NOT NULL, result bytea NOT NULL, code {_TEXT}, message {_TEXT},
+    attempts {_NUMBER}, prepared_ms {_NUMBER}, finished_ms {_NUMBER}, crc {_NUMBER},
+    PRIMARY KEY (txn, step)
+) PARTITION BY RANGE (txn);
+CREATE INDEX ON {{p}}ledger (txn) WHERE state IN (0, 5);
+CREATE TABLE {{p}}state (key {_TEXT} PRIMARY KEY, value bytea NOT NULL, crc {_NUMBER})
+    WITH (fillfactor = 70);
+CREATE TABLE {{p}}epochs (partition bigint PRIMARY KEY, epoch {_NUMBER});
+"""
+
+
+class StoreEntry(NamedTuple):
+    """A store in the table `catalog`."""
+
+    number: int
+    kind: str
+    prefix: str
+    uuid: str
+
+    @property
+    def by_day(self) -> list[str]:
+        """Its tables that have a partition for each day."""
+        return [self.prefix + one for one in (SERVICE_BY_DAY if self.prefix else LOG_BY_DAY)]
+
+
+def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
+    """The stores by kind; none where no deployment was created.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED, a newer program has written them.
+    """
+    if sql.value("SELECT to_regclass(?) IS NULL", [f'"{url.schema}".histories']):
+        return {}
+    if (found := sql.value("SELECT schema FROM deployment")) != SCHEMA_VERSION:
+        raise DefiniteError(
+            ErrorCode.STORE_REFUSED,
+            f"{url.text}: its tables have version {found}, this program knows {SCHEMA_VERSION}: "
+            "upgrade",
+        )
+    rows = sql.rows("SELECT store, kind, prefix, uuid FROM catalog ORDER BY store")
+    return {row[1]: StoreEntry(*row) for row in rows}
+
+
+def find_store(sql: Sql, url: DatabaseUrl, kind: str) -> StoreEntry:
+    """The store of a kind.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED.
+    """
+    found = read_catalog(sql, url).get(kind)
+    if found is None:
+        raise damaged(url.text, f"the tables of {kind} are missing")
+    return found
+
+
+def create_deployment(connection: Connection, url: DatabaseUrl) -> None:
+    """Create the schema with the tables that all stores share, in the caller's transaction.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, the server, the database or the schema is not fit for it.
+    """
+    info, problem = connection.driver.info, ""
+    schema = connection.value(
+        "SELECT oid::bigint FROM pg_namespace WHERE nspname = ?", [url.schema]
+    )
+    if info.server_version < SERVER_VERSION_MIN * 10_000:
+        problem = f"the server is too old: use PostgreSQL {SERVER_VERSION_MIN} or newer"
+    elif (encoding := info.parameter_status("server_encoding")) not in ("UTF8", "SQL_ASCII"):
+        problem = f"its encoding is {encoding}: create a database with ENCODING 'UTF8'"
+    elif connection.rows("SELECT 1 FROM pg_class WHERE relnamespace::bigint = ?", [schema or 0]):
+        problem = f"schema {url.schema} has other tables: name a new one with ?schema=NAME"
+    elif not schema and not connection.value(
+        "SELECT has_database_privilege(current_database(), 'CREATE')"
+    ):
+        problem = (
+            f"role {info.user} may not create a schema: have an administrator run "
+            f"CREATE SCHEMA {url.schema} AUTHORIZATION {info.user}"
+        )
+    if problem:
+        raise DefiniteError(ErrorCode.DATA_DIR, f"{url.text}: {problem}")
+    connection.script(("" if schema else f'CREATE SCHEMA "{url.schema}";') + _DEPLOYMENT)
+
+
+def create_store(connection: Connection, kind: str) -> StoreEntry:
+    """Create the tables of the log or of a service, in the caller's transaction."""
+    number = connection.value("SELECT count(*) FROM catalog")
+    # The number keeps names apart that are the same in what an identifier may have
+    name = re.sub(r"[^a-z0-9]", "_", kind.partition("/")[2].lower())[:30]
+    entry = StoreEntry(
+        number, kind, "" if kind == LOG_KIND else f"s{number}_{name}_", uuid.uuid4().hex
+    )
+    connection.rows("INSERT INTO catalog VALUES (?, ?, ?, ?)", entry)
+    connection.script((_META + (_SERVICE if entry.prefix else _LOG)).format(p=entry.prefix))
+    if kind == LOG_KIND:
+        for name, value in (("base_sequence", 1), ("last_record", 0), ("watermark_ms", 0)):
+            write_meta(connection, entry, name, value)
+    return entry
+
+
+def read_meta(sql: Sql, store: StoreEntry) -> dict[str, Any]:
+    """The named values of a store."""
+    rows = sql.rows(f"SELECT name, value FROM {store.prefix}meta")
+    return {name: msgspec.msgpack.decode(value) for name, value in rows}
+
+
+def write_meta(sql: Sql, store: StoreEntry, name: str, value: Any) -> None:
+    """Set a named value of a store."""
+    sql.rows(
+        f"INSERT INTO {store.prefix}meta VALUES (?, ?) "
+        "ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+        [name, msgspec.msgpack.encode(value)],
+    )

@@ -1,0 +1,80 @@
+"""A service's tables in PostgreSQL: how they are written and purged."""
+
+# ruff: noqa: D102, S608 - the port explains the methods; statements are made of constants
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import ClassVar
+
+from raytx.orchestrator.storage.postgres.connection import Connection
+from raytx.orchestrator.storage.postgres.days import (
+    Kept,
+    days_of,
+    drop_day,
+    expired,
+    has_others,
+    partition_of,
+    unless_read,
+)
+from raytx.orchestrator.storage.postgres.schema import write_meta
+from raytx.orchestrator.storage.postgres.tables import PostgresTables
+from raytx.orchestrator.storage.postgres.turn_function import (
+    Statement,
+    delete,
+    insert,
+    update,
+    upsert,
+)
+from raytx.orchestrator.storage.sql_tables import SqlServiceTables
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, PURGED, ServiceChanges
+
+# Expired days are looked at again when the watermark has risen by so much
+PURGE_EVERY_MS = 10_000
+
+
+class PostgresServiceTables(PostgresTables, SqlServiceTables):
+    """A service's tables, open for their owner."""
+
+    # An entry of an index has at most 2,700 bytes, and a character up to four
+    key_length_max = 600
+    _STATEMENTS: ClassVar[Mapping[str, Statement]] = {
+        "new": insert("ledger", LEDGER_COLUMNS),
+        "finished": update("ledger", "state, attempts, finished_ms, crc", "txn, step"),
+        "replaced": upsert("ledger", "txn, step", LEDGER_COLUMNS.removeprefix("txn, step, ")),
+        "values": upsert("state", "key", "value, crc"),
+        "deleted": delete("state", "key"),
+        "epochs": upsert("epochs", "partition", "epoch"),
+        "meta": upsert("meta", "name", "value"),
+    }
+    _watermark_ms = _purged_ms = 0
+    _exempt: Collection[str] = ()
+
+    def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
+        self._watermark_ms, self._exempt = watermark_ms, exempt
+        return False
+
+    def commit(self) -> None:
+        super().commit()
+        # Only now the watermark is durable, which refuses messages for the rows that go
+        if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
+            self._purged_ms = self._watermark_ms
+            if expired(self._days, self._watermark_ms):
+                self._maintain(self._drop_expired)
+
+    def _days_of(self, changes: ServiceChanges) -> set[int]:
+        return days_of(row[0] for row in changes.new)
+
+    def _drop_expired(self, connection: Connection) -> None:
+        (ledger,) = self._store.by_day
+        with unless_read(connection):
+            for day in expired(self._days, self._watermark_ms):
+                partition = partition_of(ledger, day)
+                rows = connection.rows(f"SELECT txn FROM {partition} WHERE state IN {OPEN_STATES}")
+                rows += connection.rows_in(
+                    f"SELECT txn FROM {partition} WHERE txn IN", list(self._exempt)
+                )
+                ids = [txn for (txn,) in rows]
+                if not ids or has_others(connection, partition, ids):
+                    drop_day(connection, self._store, day, {ledger: Kept("txn", "text", ids)})
+                    write_meta(connection, self._store, PURGED, 1)

@@ -1,0 +1,155 @@
+"""Readers of a store in PostgreSQL: each is a read-only transaction with one snapshot."""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+import atexit
+import os
+from contextlib import contextmanager, suppress
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+
+import psycopg
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.postgres.connection import (
+    Connection,
+    PostgresSql,
+    damaged,
+    describe,
+    may_pass,
+    user_error,
+)
+from raytx.orchestrator.storage.postgres.schema import find_store, read_meta
+from raytx.orchestrator.storage.tables import Columns, Snapshot, StoreError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+FETCH_ROWS: Final = 1_000
+# Connections that a process keeps for later: a new one costs the server more than most reads
+IDLE_MAX: Final = 2
+# By process, since a forked child must not use its parent's
+_idle: dict[int, list[tuple[DatabaseUrl, Connection]]] = {}
+
+
+class PostgresSnapshot(PostgresSql, Snapshot):
+    """One snapshot of a store.
+
+    Args:
+        url: of the deployment.
+        kind: of the store.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED; E_DATA_DIR.
+        IndefiniteError: E_UNREACHABLE, here and in every method: the server does not answer.
+    """
+
+    def __init__(self, url: DatabaseUrl, kind: str) -> None:
+        self._url, self._kind = url, kind
+        self._connection: Connection | None = None
+        self._cursors = count()
+        self.renew()
+
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        if self._connection is None:
+            raise StoreError("the snapshot is closed")
+        try:
+            return self._connection.rows(query, values)
+        except psycopg.Error as error:
+            raise (
+                user_error(self._url, error) if may_pass(error) else StoreError(describe(error))
+            ) from error
+
+    def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
+        cursor = f"rows_{next(self._cursors)}"
+        self.rows(f"DECLARE {cursor} NO SCROLL CURSOR FOR {query}", values)
+        while len(rows := self.rows(f"FETCH {FETCH_ROWS} FROM {cursor}")) == FETCH_ROWS:
+            yield from rows
+        self.rows(f"CLOSE {cursor}")
+        yield from rows
+
+    def renew(self) -> None:
+        self.close()
+        try:
+            self._connection = connection = _borrow(self._url)
+            store = find_store(connection, self._url, self._kind)
+            # The lock comes before the snapshot: a day that was dropped after it would look empty
+            connection.script(
+                "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "
+                "SET LOCAL idle_in_transaction_session_timeout = 0; "
+                "SET LOCAL plan_cache_mode = force_custom_plan; SET LOCAL enable_seqscan = off; "
+                f"LOCK TABLE {', '.join(store.by_day)} IN ACCESS SHARE MODE"
+            )
+            self.prefix, self.meta = (
+                store.prefix,
+                {**read_meta(connection, store), "uuid": store.uuid},
+            )
+        except BaseException as error:
+            self.close()
+            if isinstance(error, psycopg.Error):
+                raise user_error(self._url, error) from error
+            raise
+
+    def damaged(self, reason: str) -> DefiniteError:
+        return damaged(f"{self._url.text} ({self._kind})", reason)
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            _give_back(self._url, connection)
+
+
+@contextmanager
+def borrowed(url: DatabaseUrl) -> Iterator[Connection]:
+    """A connection for a few statements.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, the server refuses one.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    try:
+        connection = _borrow(url)
+        try:
+            yield connection
+        finally:
+            _give_back(url, connection)
+    except psycopg.Error as error:
+        raise user_error(url, error) from error
+
+
+def _borrow(url: DatabaseUrl) -> Connection:
+    for of, connection in _take_idle():
+        # The server may have gone since
+        with suppress(psycopg.Error):
+            if of == url:
+                connection.script("")
+                return connection
+        connection.close()
+    return Connection(url, "reader")
+
+
+def _give_back(url: DatabaseUrl, connection: Connection) -> None:
+    idle = _idle.setdefault(os.getpid(), [])
+    with suppress(psycopg.Error):
+        connection.driver.rollback()
+        if len(idle) < IDLE_MAX:
+            idle.append((url, connection))
+            return
+    connection.close()
+
+
+def _take_idle() -> Iterator[tuple[DatabaseUrl, Connection]]:
+    """Take this process's idle connections one by one; other threads may do the same."""
+    with suppress(IndexError):
+        while True:
+            yield _idle.get(os.getpid(), []).pop()
+
+
+@atexit.register
+def _close_idle() -> None:
+    for _, connection in _take_idle():
+        connection.close()

@@ -1,0 +1,312 @@
+"""The owner of a store in PostgreSQL: each of its turns claims the store's next number.
+
+A number can be claimed once, and only after the one before it by the same owner. That settles all
+that can go wrong:
+
+- A successor claims the next number when it opens the store, so its predecessor's next turn fails.
+- Where a connection breaks, the same turn is sent again. If the first one was committed, the number
+  is this owner's already, and nothing is written twice.
+- A server that is away or full is waited for; the owner goes on as if the call had been slow.
+- Where the database has lost turns, the owner reports how many, and ends (`histories.py`).
+"""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+import secrets
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
+
+import msgspec
+import psycopg
+
+from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.connection import (
+    Connection,
+    PostgresSql,
+    damaged,
+    describe,
+    may_pass,
+)
+from raytx.orchestrator.storage.postgres.days import create_day
+from raytx.orchestrator.storage.postgres.histories import enter_history, report_loss
+from raytx.orchestrator.storage.postgres.schema import NOT_OWNER, find_store, read_meta
+from raytx.orchestrator.storage.postgres.turn_function import Statement, TurnFunction
+from raytx.orchestrator.storage.tables import (
+    Columns,
+    LogChanges,
+    ServiceChanges,
+    Sql,
+    StoreError,
+    StoreUnavailableError,
+    SupersededError,
+    Tables,
+)
+from raytx.orchestrator.telemetry.event_log import log_event
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+T = TypeVar("T")
+
+# The first repeat leaves at once; then the pauses double
+RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
+# A call that takes longer counts as waiting for the server
+SLOW_S = 2.0
+SIZE_EVERY_S = 30.0
+# An owner finds rows by their keys. Its plans are kept, and one that was made while a day's tables
+# were empty must not read all of them for the rest of that day.
+_BY_INDEX: Final = """
+SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off;
+SET enable_hashjoin = off; SET enable_mergejoin = off; SET max_parallel_workers_per_gather = 0"""
+_LAST_TURN: Final = (
+    "SELECT number, owner, decisions, (SELECT max(floor) FROM histories) FROM turns "
+    "WHERE store = ? ORDER BY number DESC LIMIT 1"
+)
+_SIZE: Final = (
+    "SELECT COALESCE(sum(pg_total_relation_size(COALESCE(relid, to_regclass(name)))), 0)::bigint "
+    "FROM string_to_table(?, ' ') name LEFT JOIN pg_partition_tree(to_regclass(name)) ON true"
+)
+
+
+class PostgresTables(Tables, PostgresSql):
+    """A store, open for its owner.
+
+    Args:
+        url: of the deployment.
+        kind: of the store.
+        run: the deployment's run.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED; it is missing or damaged, or belongs to another run.
+        StoreUnavailableError: open it again.
+    """
+
+    is_remote = True
+    # The statement for each list of a turn's changes
+    _STATEMENTS: ClassVar[Mapping[str, Statement]]
+
+    def __init__(self, url: DatabaseUrl, kind: str, run: str) -> None:
+        self.name, self._url, self._kind = f"{url.text} ({kind})", url, kind
+        self.sql: Sql = self
+        self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
+        self._connection: Connection | None = None
+        self._owner = secrets.randbits(63)
+        # The last turn that is confirmed, and the decisions up to it
+        self._turn = self._decisions = 0
+        self._changes: LogChanges | ServiceChanges | None = None
+        # When the present call began, and why it failed last
+        self._call_s, self._problem = 0.0, ""
+        # Once set, every call raises it: a handler may have caught it
+        self._ended: Exception | None = None
+        self._size_bytes, self._size_due_s = 0, 0.0
+        try:
+            self._take_over(self._connect(), run)
+            self._check()
+        except psycopg.Error as error:
+            self.close()
+            if may_pass(error):
+                raise StoreUnavailableError(f"{url.text}: {describe(error)}") from error
+            raise DefiniteError(
+                ErrorCode.STORE_REFUSED, f"{self.name}: {describe(error)}"
+            ) from error
+        except BaseException:
+            self.close()
+            raise
+
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        return self._call(lambda connection: connection.rows(query, values))
+
+    def begin(self) -> None:
+        # No transaction is open while Python runs: the claim shows that the reads were current
+        self._changes = None
+
+    def write(self, changes: LogChanges | ServiceChanges) -> None:
+        self._changes = changes
+
+    def commit(self) -> None:
+        changes, self._changes, began_s = self._changes, None, time.perf_counter()
+        assert changes is not None
+        for day in sorted(self._days_of(changes) - self._days):
+            self._maintain(partial(create_day, store=self._store, day=day))
+        meta = [(name, msgspec.msgpack.encode(value)) for name, value in changes.meta]
+        arguments = self._function.arguments(msgspec.structs.replace(changes, meta=meta))
+        decisions = self._decisions + self._decisions_in(changes)
+        self.rows(self._function.call, [*self._claim(decisions), *arguments])
+        self._turn, self._decisions = self._turn + 1, decisions
+        self._meta.update(changes.meta)
+        self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
+
+    def rollback(self) -> None:
+        self._changes = None
+
+    def confirm(self) -> None:
+        own = [(self._turn, self._owner, self._decisions, self._history)]
+        if self.rows(_LAST_TURN, [self._store.number]) != own:
+            self._call(self._give_up)
+        if time.monotonic() >= self._size_due_s:
+            self._size_due_s = time.monotonic() + SIZE_EVERY_S
+            self._size_bytes = self.value(
+                _SIZE, [" ".join([*self._store.by_day, f"{self.prefix}state"])]
+            )
+
+    def meta(self, name: str, default: Any = None) -> Any:
+        return self._meta.get(name, default)
+
+    def damaged(self, reason: str) -> DefiniteError:
+        return damaged(self.name, reason)
+
+    def close(self) -> None:
+        self._ended = self._ended or StoreError(f"{self.name} is closed")
+        self._disconnect()
+
+    @property
+    def size_bytes(self) -> int:
+        return self._size_bytes
+
+    @property
+    def waiting_for(self) -> str:
+        began_s = self._call_s
+        waited_s = time.monotonic() - began_s if began_s else 0.0
+        if waited_s < SLOW_S:
+            return ""
+        return f"the database, for {waited_s:.0f} s: {self._problem or 'no answer'}"
+
+    def _check(self) -> None:
+        """Refuse a store whose content is damaged."""
+
+    def _days_of(self, changes: Any) -> set[int]:
+        """The days that get new rows."""
+        raise NotImplementedError
+
+    def _decisions_in(self, changes: Any) -> int:  # noqa: ARG002 - for the log
+        return 0
+
+    def _take_over(self, connection: Connection, run: str) -> None:
+        """Claim the next number, whoever has the last one."""
+        self._store = store = find_store(connection, self._url, self._kind)
+        self.uuid, self.prefix = store.uuid, store.prefix
+        self._function = TurnFunction(store.prefix, self._STATEMENTS)
+        self._history = enter_history(connection)
+        with connection.driver.transaction():
+            ((self.epoch, self.restarts),) = connection.rows(
+                "UPDATE catalog SET epoch = epoch + 1, run = ?, "
+                "opens = CASE WHEN run = ? THEN opens + 1 ELSE 1 END "
+                "WHERE store = ? RETURNING epoch, opens - 1",
+                [run, run, store.number],
+            )
+            if connection.value("SELECT run FROM deployment") not in ("", run):
+                raise DefiniteError(
+                    ErrorCode.STORE_REFUSED,
+                    f"{self.name}: the deployment was started again since this actor was",
+                )
+            # A turn of the predecessor that is under way gets its number, and is seen from here on
+            last = connection.rows(_LAST_TURN, [store.number]) or [(0, None, 0)]
+            while last[0][1] != self._owner:
+                connection.rows(
+                    "INSERT INTO turns VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
+                    [store.number, last[0][0] + 1, self._owner, last[0][2]],
+                )
+                last = connection.rows(_LAST_TURN, [store.number])
+            self._turn, _, self._decisions, _ = last[0]
+            connection.script(self._function.definition)
+        self._read_meta(connection)
+
+    def _read_meta(self, connection: Connection) -> None:
+        self._meta = read_meta(connection, self._store)
+        days = connection.rows("SELECT day FROM days WHERE store = ?", [self._store.number])
+        self._days: set[int] = {day for (day,) in days}
+
+    def _claim(self, decisions: int) -> list[int]:
+        """The arguments of `claim` for the next turn."""
+        return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
+
+    def _maintain(self, work: Callable[[Connection], object]) -> None:
+        """Run statements that create or delete something, as a turn of their own."""
+
+        def turn(connection: Connection) -> None:
+            with connection.driver.transaction():
+                if connection.value("SELECT claim(?, ?, ?, ?, ?)", self._claim(self._decisions)):
+                    work(connection)
+
+        self._call(turn)
+        self._turn += 1
+        self._call(self._read_meta)
+
+    def _call(self, work: Callable[[Connection], T]) -> T:
+        """Repeat a call, on a new connection each time, until the server has answered it."""
+        self._call_s, pause_s = time.monotonic(), 0.0
+        try:
+            while self._ended is None:
+                try:
+                    return self._attempt(work)
+                except psycopg.Error as error:
+                    self._note(error)
+                time.sleep(pause_s)
+                pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
+            raise self._ended
+        finally:
+            self._call_s, self._problem = 0.0, ""
+
+    def _attempt(self, work: Callable[[Connection], T]) -> T:
+        try:
+            connection = self._connection
+            if connection is None:
+                connection = self._connect()
+                if enter_history(connection) != self._history:
+                    self._give_up(connection)
+            try:
+                result = work(connection)
+            except psycopg.Error as error:
+                if error.sqlstate == NOT_OWNER:
+                    self._give_up(connection)
+                raise
+            if self._warnings:
+                # A commit whose wait for the standby is cancelled succeeds with a warning
+                raise psycopg.OperationalError(self._warnings[0])  # noqa: TRY301 - repeated like a lost answer
+        except BaseException:
+            # Also where a query's time limit interrupts the driver
+            self._disconnect()
+            raise
+        return result
+
+    def _note(self, error: psycopg.Error) -> None:
+        if not may_pass(error):
+            self._ended = StoreError(f"{self.name}: {describe(error)}")
+        elif not self._problem:
+            log_event("store_unavailable", level="ERROR", message=f"{self.name}: {describe(error)}")
+        self._problem = describe(error)
+
+    def _give_up(self, connection: Connection) -> NoReturn:
+        """End this owner, whose last turn is not the store's last one in the present history."""
+        is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
+        if enter_history(connection, self._history if is_cut else -1) == self._history:
+            reason = f"a successor of epoch {self.epoch} owns it"
+        else:
+            report_loss(connection, self._store, self._history, self._turn, self._decisions)
+            reason = "the database was restarted or replaced: a successor reads it again"
+        self._ended = SupersededError(f"{self.name}: {reason}")
+        raise self._ended
+
+    def _connect(self) -> Connection:
+        self._connection = connection = Connection(
+            self._url, self._kind, target_session_attrs="read-write"
+        )
+        self._warnings: list[str] = []
+        connection.driver.add_notice_handler(self._warned)
+        connection.script(_BY_INDEX)
+        return connection
+
+    def _warned(self, notice: psycopg.errors.Diagnostic) -> None:
+        if notice.source_function == "SyncRepWaitForLSN":
+            self._warnings.append(notice.message_primary or "")
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()

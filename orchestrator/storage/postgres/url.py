@@ -1,0 +1,143 @@
+"""The URL of a deployment in PostgreSQL, and the directory that belongs to it on this machine.
+
+A password is taken out of the URL at once. It is kept in the environment alone, where the
+processes that this one starts find it, so that no record, message or command line has it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import tempfile
+from pathlib import Path
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+
+DEFAULT_SCHEMA: Final = "raytx"
+# In a directory: the URL of the deployment that it belongs to
+URL_FILE: Final = "database.url"
+# With or without the name of a driver, as SQLAlchemy has it
+_SCHEME = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/", re.IGNORECASE)
+_USER = re.compile(r"([^:/?]*)(?::([^/?]*))?@")
+_HOSTS = re.compile(r"((\[[^]]*]|[^:,/?\[]*)(:\d*)?(,|$))*")
+_SCHEMA = re.compile(r"(?!pg_|public$)[a-z_][a-z0-9_]{0,62}")
+_SECRETS: Final = ("password", "sslpassword")
+
+
+class DatabaseUrl(NamedTuple):
+    """Where a deployment is.
+
+    Attributes:
+        text: the URL without passwords.
+        conninfo: the same for libpq, which does not know the parameter `schema`.
+        schema: has the deployment's tables.
+    """
+
+    text: str
+    conninfo: str
+    schema: str
+
+    def secrets(self) -> dict[str, str]:
+        """The passwords that were given with this URL, to this program or in RAYTX_DATA."""
+        named = os.environ.get("RAYTX_DATA", "")
+        url, found = _split(named) if is_url(named) else (None, {})
+        given = {name: os.environ.get(self.variable(name), "") for name in _SECRETS}
+        return (found if url == self else {}) | {name: one for name, one in given.items() if one}
+
+    def variable(self, secret: str) -> str:
+        """The environment variable that has one of this URL's passwords."""
+        return f"RAYTX_{secret}_{self._digest()}".upper()
+
+    def directory(self) -> Path:
+        """Return the deployment's directory on this machine, which is created if need be.
+
+        Raises:
+            DefiniteError: E_DATA_DIR, it cannot be created.
+        """
+        base = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser()
+        path = base / "raytx" / f"{self.schema}-{self._digest()}"
+        try:
+            if not (path / URL_FILE).exists():
+                path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                with tempfile.NamedTemporaryFile("w", dir=path, delete=False) as draft:
+                    print(self.text, file=draft, flush=True)
+                    os.fsync(draft.fileno())
+                Path(draft.name).replace(path / URL_FILE)
+        except OSError as error:
+            raise _wrong(
+                f"{path} cannot be created for its event logs ({error.strerror}): "
+                "set XDG_STATE_HOME to a directory that can be written"
+            ) from None
+        return path
+
+    def _digest(self) -> str:
+        return hashlib.blake2b(self.text.encode(), digest_size=6).hexdigest()
+
+
+def is_url(data: Path | str) -> bool:
+    """Whether `--data` is meant as a URL of PostgreSQL."""
+    return _SCHEME.match(str(data)) is not None
+
+
+def has_password(data: str) -> bool:
+    """Whether `--data` is a URL with a password."""
+    return is_url(data) and bool(_split(data)[1])
+
+
+def find_url(data: Path | str) -> DatabaseUrl | None:
+    """The URL that `--data` is, or that its directory belongs to; None for a data directory.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, saying what is wrong with the URL without showing it.
+    """
+    if not is_url(data):
+        try:
+            data = (Path(data).expanduser() / URL_FILE).read_text()
+        except OSError:
+            return None
+    url, secrets = _split(str(data))
+    os.environ.update({url.variable(name): secret for name, secret in secrets.items()})
+    return url
+
+
+def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
+    _, found, rest = text.strip().partition("://")
+    if not found:
+        raise _wrong("a URL begins with postgresql://: pass it as text, not as a Path")
+    user, secrets = "", {}
+    if login := _USER.match(rest):
+        user, rest = f"{login[1]}@", rest[login.end() :]
+        secrets = {"password": unquote(login[2])} if login[2] else {}
+    address, _, query = rest.partition("?")
+    if "@" in address or not _HOSTS.fullmatch(address.partition("/")[0]):
+        raise _wrong(
+            "the URL is not postgresql://USER@HOST:PORT/DATABASE: write %2F for a / and %3F for "
+            "a ? in a password"
+        )
+    schema, options = DEFAULT_SCHEMA, []
+    for option in filter(None, query.split("&")):
+        name, _, value = map(unquote, option.partition("="))
+        if name in _SECRETS:
+            secrets[name] = value
+        elif name == "schema":
+            schema = value
+        else:
+            options.append(option)
+    if not _SCHEMA.fullmatch(schema):
+        raise _wrong(
+            f"schema={schema}: name a schema for raytx alone, in up to 63 small letters, digits "
+            "and underscores"
+        )
+    ours = [] if schema == DEFAULT_SCHEMA else [f"schema={schema}"]
+    whole, conninfo = (
+        f"postgresql://{user}{address}?{'&'.join(some)}".removesuffix("?")
+        for some in (options + ours, options)
+    )
+    return DatabaseUrl(whole, conninfo, schema), secrets
+
+
+def _wrong(reason: str) -> DefiniteError:
+    return DefiniteError(ErrorCode.DATA_DIR, f"data: {reason}")

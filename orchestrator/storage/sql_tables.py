@@ -1,0 +1,160 @@
+"""What an owner reads of its store, in the SQL that SQLite and PostgreSQL have in common."""
+
+# ruff: noqa: S608, D102 - queries are made of constants; `tables.py` explains the methods
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from raytx.orchestrator.storage.log_rows import (
+    as_decided,
+    bound_to,
+    is_whole,
+    load_parked,
+    load_pauses,
+    load_resolved,
+    load_stored,
+    stored_act,
+)
+from raytx.orchestrator.storage.tables import (
+    LEDGER_COLUMNS,
+    OPEN_STATES,
+    Columns,
+    LogMemory,
+    LogTables,
+    OpenTransaction,
+    Owner,
+    ServiceTables,
+    ShardProgress,
+    Sql,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raytx.orchestrator.core.records import Act, StoredTransaction
+
+# So many of the newest records are checked when the log is opened.
+TAIL_RECORDS = 10_000
+# Deletes up to so many operator actions before a time; the newest one stays for its number.
+FORGET_ACTS: Final = (
+    "DELETE FROM acts WHERE number IN (SELECT number FROM acts WHERE at_ms < ? "
+    "AND number < (SELECT MAX(number) FROM acts) ORDER BY number LIMIT ?)"
+)
+UNSETTLED: Final = "SELECT txn FROM resolutions WHERE awaited > 0"
+_NUMBERS = ("base_sequence", "last_record", "watermark_ms")
+_HELD = (
+    "SELECT t.txn, t.partition, t.begun_sequence, t.decided_sequence, "
+    "(SELECT MAX(sequence) FROM parkings p WHERE p.txn = t.txn), "
+    "(SELECT data FROM records d WHERE d.sequence = t.decided_sequence), "
+    "t.parked, t.recoveries, t.taken_sequence FROM transactions t"
+)
+
+
+class SqlServiceTables(ServiceTables):
+    """The reads of a service's owner."""
+
+    sql: Sql
+
+    def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
+        return self.sql.rows_in(
+            f"SELECT {LEDGER_COLUMNS} FROM {self.sql.prefix}ledger WHERE txn IN", transactions
+        )
+
+    def values(self, keys: Sequence[str]) -> list[Columns]:
+        return self.sql.rows_in(
+            f"SELECT key, value, crc FROM {self.sql.prefix}state WHERE key IN", keys
+        )
+
+    def keys_from(self, start: str, limit: int) -> list[str]:
+        query = f"SELECT key FROM {self.sql.prefix}state WHERE key >= ? ORDER BY key LIMIT ?"
+        return [key for (key,) in self.sql.rows(query, (start, limit))]
+
+    def open_keys(self) -> list[tuple[str, str]]:
+        query = " UNION ALL ".join(
+            f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state}"
+            for state in OPEN_STATES
+        )
+        return sorted(self.sql.rows(query))
+
+    def newest_transaction(self) -> str:
+        return self.sql.value(f"SELECT max(txn) FROM {self.sql.prefix}ledger") or ""
+
+    def epochs(self) -> dict[int, int]:
+        return dict(self.sql.rows(f"SELECT partition, epoch FROM {self.sql.prefix}epochs"))
+
+
+class SqlLogTables(LogTables):
+    """The reads of the log's owner."""
+
+    sql: Sql
+    # Makes the engine find the open transactions by their index
+    _OPEN_HINT = ""
+
+    def recover(self) -> LogMemory:
+        sql = self.sql
+        try:
+            return LogMemory(
+                self._held(f"{self._OPEN_HINT} WHERE t.ended_sequence = 0"),
+                self._held(f"WHERE t.txn IN ({UNSETTLED}) AND t.ended_sequence > 0"),
+                {row[0]: Owner(*row[1:]) for row in sql.rows("SELECT * FROM partitions")},
+                {row[0]: ShardProgress(*row[1:]) for row in sql.rows("SELECT * FROM shards")},
+                {row[0]: row[1:] for row in sql.rows("SELECT * FROM stores")},
+                load_pauses(sql, self.meta("pauses_version", 0)),
+                sql.value("SELECT COALESCE(MAX(number), 0) FROM acts"),
+            )
+        except (TypeError, ValueError, msgspec.MsgspecError) as error:
+            raise self.damaged(f"it is damaged: {type(error).__name__}: {error}") from error
+
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
+        return bound_to(self.sql, keys)
+
+    def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
+        return load_stored(self.sql, transactions)
+
+    def acts_of(self, transactions: Sequence[str]) -> list[Act]:
+        rows = self.sql.rows_in("SELECT number, data FROM acts WHERE txn IN", transactions)
+        return [stored_act(*row).act for row in rows]
+
+    def _check_tail(self) -> None:
+        """Check that the newest records are complete and undamaged; the audit checks the others.
+
+        Raises:
+            DefiniteError: E_STORE_REFUSED, naming the record.
+        """
+        for name in _NUMBERS:
+            if type(self.meta(name)) is not int:
+                raise self.damaged(f"it is damaged: its meta value {name!r} is {self.meta(name)!r}")
+        base, last = self.meta("base_sequence"), self.meta("last_record")
+        expected = last
+        while last - expected < min(TAIL_RECORDS, last - base + 1):
+            # In pages, since a record may have a megabyte; the first one finds later records too
+            below = expected + 1 if expected < last else 1 << 62
+            page = self.sql.rows(
+                "SELECT sequence, crc, data FROM records WHERE sequence >= ? AND sequence < ? "
+                "ORDER BY sequence DESC LIMIT ?",
+                (base, below, min(250, TAIL_RECORDS)),
+            )
+            for sequence, crc, data in page or [(None, 0, b"")]:
+                if sequence != expected:
+                    raise self.damaged(f"record {expected} is missing")
+                if not is_whole(expected, crc, data):
+                    raise self.damaged(f"record {expected} is damaged")
+                expected -= 1
+
+    def _held(self, which: str) -> dict[str, OpenTransaction]:
+        rows = self.sql.rows(f"{_HELD} {which} ORDER BY t.txn")
+        found = {txn: self._open(txn, columns) for txn, *columns in rows}
+        for txn, records in load_resolved(self.sql, list(found)).items():
+            found[txn].resolved = {record.step: record for record in records}
+        return found
+
+    def _open(self, txn: str, columns: Sequence[Any]) -> OpenTransaction:
+        partition, *sequences, decided, parked, recoveries, taken_sequence = columns
+        transaction = OpenTransaction(partition, max(sequence or 0 for sequence in sequences))
+        transaction.decided = None if decided is None else as_decided(decided)
+        transaction.parked = load_parked(self.sql, txn) if parked else {}
+        transaction.recoveries, transaction.taken_sequence = recoveries, taken_sequence
+        return transaction

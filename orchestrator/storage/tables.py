@@ -1,0 +1,425 @@
+"""The port between the rules of log and services and the engine that stores their data.
+
+A *store* is the data of the log, or of one service. One process owns it and writes it in *turns*:
+`begin`, reads, one `write` with all changes, `commit`. Any process may read a `Snapshot` of it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping, Sequence
+
+    from raytx.orchestrator.core.counters import Histogram
+    from raytx.orchestrator.core.records import (
+        Act,
+        Decided,
+        Parked,
+        Pauses,
+        Resolved,
+        StoredTransaction,
+    )
+    from raytx.orchestrator.errors import DefiniteError
+
+# The values of one row, in the order of its table's columns
+Columns = tuple[Any, ...]
+LOG_KIND: Final = "log"
+LEDGER_COLUMNS: Final = (
+    "txn, step, operation, state, fingerprint, request, result, code, message, attempts, "
+    "prepared_ms, finished_ms, crc"
+)
+# The states of a ledger row for which something may be held: PREPARED and ASKED
+OPEN_STATES: Final = (0, 5)
+# The meta value that says that ledger rows were purged: the others do not add up to the state
+PURGED: Final = "purged"
+ANY_LENGTH: Final = 1 << 29
+
+
+class StoreError(OSError):
+    """A store failed. The outcome of a commit is unknown: its owner must end without answering."""
+
+
+class StoreFullError(StoreError):
+    """A store has no room; nothing was stored, and the same may be tried again."""
+
+
+class StoreUnavailableError(StoreError):
+    """A store cannot be opened, since its server does not answer; try again."""
+
+
+class SupersededError(Exception):
+    """This process no longer owns its store: it must end without answering."""
+
+
+def service_kind(service: str) -> str:
+    """The kind of a service's store, which is checked when it is opened."""
+    return f"service/{service}"
+
+
+class Tables(ABC):
+    """A store, open for its owner; used from one thread at a time.
+
+    Every method may raise `StoreError` and `SupersededError`.
+
+    Attributes:
+        name: where the store is, for messages.
+        uuid: of the store; it never changes.
+        epoch: of this owner; it rises at every opening.
+        restarts: earlier openings in this run.
+        commit_ms: how long commits took.
+        is_remote: whether each call is a round trip to a server, which it waits for if need be.
+    """
+
+    name: str
+    uuid: str
+    epoch: int
+    restarts: int
+    commit_ms: Histogram
+    is_remote = False
+
+    @abstractmethod
+    def begin(self) -> None:
+        """Start a turn."""
+
+    @abstractmethod
+    def commit(self) -> None:
+        """Make the turn durable, all of it or nothing, if this process still owns the store."""
+
+    @abstractmethod
+    def rollback(self) -> None:
+        """Drop the turn, if one is open."""
+
+    @abstractmethod
+    def meta(self, name: str, default: Any = None) -> Any:
+        """A named value of the store."""
+
+    @abstractmethod
+    def damaged(self, reason: str) -> DefiniteError:
+        """E_STORE_REFUSED for damaged content, with what to do about it."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Drop an open turn, and give the store up."""
+
+    def confirm(self) -> None:  # noqa: B027 - a local owner learns of its successor in `begin`
+        """Check that this process still owns the store, before it answers without a commit."""
+
+    def has_room(self, now_ms: int) -> bool:  # noqa: ARG002 - for engines that reserve space
+        """Whether new work may begin; `now_ms` is of any clock."""
+        return True
+
+    def make_room(self, error: StoreFullError) -> bool:  # noqa: ARG002 - as above
+        """Release reserved space; returns whether a turn that begins nothing new may be tried."""
+        return False
+
+    @property
+    def sequence(self) -> int:
+        """The number of commits, where an older copy may replace this store alone; else 0."""
+        return 0
+
+    @property
+    def size_bytes(self) -> int:
+        """How much room the store takes; may be read from any thread."""
+        return 0
+
+    @property
+    def waiting_for(self) -> str:
+        """Why the present call waits for its server, else ""; may be read from any thread."""
+        return ""
+
+
+class ServiceChanges(msgspec.Struct):
+    """What one turn of a service writes; no key stands twice in it.
+
+    Attributes:
+        new: ledger rows, as `LEDGER_COLUMNS`.
+        replaced: ledger rows that take the place of stored ones.
+        finished: (state, attempts, finished_ms, crc, txn, step) of stored ledger rows.
+        values: (key, value, crc) of the state.
+        deleted: (key,) of the state.
+        epochs: (partition, epoch).
+        meta: (name, value).
+    """
+
+    new: list[Columns] = []
+    replaced: list[Columns] = []
+    finished: list[Columns] = []
+    values: list[Columns] = []
+    deleted: list[Columns] = []
+    epochs: list[Columns] = []
+    meta: list[Columns] = []
+
+
+class ServiceTables(Tables):
+    """The ledger, the state and the epochs of one service.
+
+    Attributes:
+        key_length_max: how many characters a key of the state may have.
+    """
+
+    key_length_max = ANY_LENGTH
+
+    @abstractmethod
+    def write(self, changes: ServiceChanges) -> None:
+        """Add the changes to the turn, once, after its reads."""
+
+    @abstractmethod
+    def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
+        """All ledger rows of these transactions, as `LEDGER_COLUMNS`."""
+
+    @abstractmethod
+    def values(self, keys: Sequence[str]) -> list[Columns]:
+        """(key, value, crc) of those keys that the state has."""
+
+    @abstractmethod
+    def keys_from(self, start: str, limit: int) -> list[str]:
+        """The first keys of the state from `start` on, in order."""
+
+    @abstractmethod
+    def open_keys(self) -> list[tuple[str, str]]:
+        """(txn, step) of the ledger rows in `OPEN_STATES`, oldest first."""
+
+    @abstractmethod
+    def newest_transaction(self) -> str:
+        """The highest id in the ledger; "" if it is empty."""
+
+    @abstractmethod
+    def epochs(self) -> dict[int, int]:
+        """The highest epoch seen of each partition."""
+
+    @abstractmethod
+    def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
+        """Delete some ledger rows that began before the watermark and are not open or exempt.
+
+        It is called at the beginning of every turn; the rows stay until that turn is durable.
+
+        Returns:
+            Whether the turn has to be committed for it.
+        """
+
+
+class LogChanges(msgspec.Struct):
+    """What one turn of the log writes, in this order; no key stands twice in a list.
+
+    Attributes:
+        records: (sequence, crc, data, txn).
+        begun: (txn, key, saga, version, business_key, partition, began_ms, deadline_ms, sequence).
+        keys: (digest, sequence of the Begun record, txn).
+        committed: (state, sequence, decided_ms, attempts, txn).
+        aborted: (state, sequence, decided_ms, attempts, code, message, service, step, txn).
+        parked: (number of parked steps, txn).
+        ended: (state, sequence, ended_ms, txn).
+        recovered: (recoveries, taken_sequence, txn).
+        parkings: (txn, sequence) of Parked, Resolved and Act records.
+        resolutions: (txn, step, sequence, awaited), new or in the place of a stored one.
+        settled: (txn, step) of resolutions with which the ledger agrees now.
+        acts: (number, txn, at_ms, crc, data).
+        facets: (term, bucket) of the time index; it may have them already.
+        paused: (saga, service, data).
+        resumed: (saga, service).
+        owners: (partition, shard, epoch, incarnation).
+        shards: (shard, run, incarnation, takes, last_sequence).
+        stores: (name, uuid, sequence) of services.
+        meta: (name, value).
+    """
+
+    records: list[Columns] = []
+    begun: list[Columns] = []
+    keys: list[Columns] = []
+    committed: list[Columns] = []
+    aborted: list[Columns] = []
+    parked: list[Columns] = []
+    ended: list[Columns] = []
+    recovered: list[Columns] = []
+    parkings: list[Columns] = []
+    resolutions: list[Columns] = []
+    settled: list[Columns] = []
+    acts: list[Columns] = []
+    facets: list[Columns] = []
+    paused: list[Columns] = []
+    resumed: list[Columns] = []
+    owners: list[Columns] = []
+    shards: list[Columns] = []
+    stores: list[Columns] = []
+    meta: list[Columns] = []
+
+
+class Owner(NamedTuple):
+    """The owner of a partition: a shard's incarnation, and the epoch of its ownership."""
+
+    shard: int
+    epoch: int
+    incarnation: str
+
+
+class ShardProgress(NamedTuple):
+    """The newest incarnation of a shard.
+
+    Attributes:
+        run: of the deployment.
+        incarnation: of the shard.
+        takes: incarnations that took partitions in this run.
+        last_sequence: the highest append processed from this incarnation.
+    """
+
+    run: str
+    incarnation: str
+    takes: int
+    last_sequence: int
+
+
+class OpenTransaction:
+    """What the log keeps in memory of a transaction that has not ended.
+
+    Attributes:
+        partition: of the transaction.
+        last_sequence: of its newest record.
+        decided: the decision, once there is one.
+        parked: by step, the record that says why it is parked.
+        resolved: by step, an operator's resolution with which its ledger has not agreed.
+        recoveries: how often it was taken over in a row without a new record.
+        taken_sequence: the log's last record when it was taken over last.
+    """
+
+    __slots__ = (
+        "decided",
+        "last_sequence",
+        "parked",
+        "partition",
+        "recoveries",
+        "resolved",
+        "taken_sequence",
+    )
+
+    def __init__(self, partition: int, last_sequence: int) -> None:
+        self.partition = partition
+        self.last_sequence = last_sequence
+        self.decided: Decided | None = None
+        self.parked: dict[str, Parked] = {}
+        self.resolved: dict[str, Resolved] | None = None
+        self.recoveries = 0
+        self.taken_sequence = 0
+
+    @property
+    def unsettled(self) -> bool:
+        """Whether a ledger has yet to agree with an operator's resolution."""
+        return self.resolved is not None and any(one.awaited for one in self.resolved.values())
+
+
+class LogMemory(NamedTuple):
+    """What the log's owner keeps in memory.
+
+    Attributes:
+        open: transactions that have not ended, by id.
+        unsettled: those that have ended while a ledger has yet to agree with a resolution.
+        owners: by partition.
+        shards: by number.
+        stores: uuid and number of commits, by service.
+        pauses: what is paused.
+        last_act: the number of the newest operator action.
+    """
+
+    open: dict[str, OpenTransaction]
+    unsettled: dict[str, OpenTransaction]
+    owners: dict[int, Owner]
+    shards: dict[int, ShardProgress]
+    stores: dict[str, tuple[str, int]]
+    pauses: Pauses
+    last_act: int
+
+
+class LogTables(Tables):
+    """The records of the transaction log, and the indexes over them."""
+
+    @abstractmethod
+    def write(self, changes: LogChanges) -> None:
+        """Add the changes to the turn, once, after its reads."""
+
+    @abstractmethod
+    def recover(self) -> LogMemory:
+        """Read what the owner keeps in memory; that takes no longer with a long history.
+
+        Raises:
+            DefiniteError: E_STORE_REFUSED, it is damaged.
+        """
+
+    @abstractmethod
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
+        """By idempotency key, the id of its transaction, for the keys that the log knows."""
+
+    @abstractmethod
+    def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
+        """The transactions with these ids that the log knows, in any order."""
+
+    @abstractmethod
+    def acts_of(self, transactions: Sequence[str]) -> list[Act]:
+        """What operators did to these transactions."""
+
+    @abstractmethod
+    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
+        """Delete some of what has expired, in a turn that changes no transaction.
+
+        Args:
+            watermark_ms: durable; a transaction expires if it began and ended before it, and is
+                not unsettled.
+            acts_before_ms: operator actions before it expire, but for the newest one.
+            limit: of transactions that are deleted one by one.
+
+        Returns:
+            How much was deleted: 0 for nothing, `limit` if more may be left.
+        """
+
+
+class Sql(ABC):
+    """Reads the tables of a store with the SQL that SQLite and PostgreSQL have in common.
+
+    Values stand in it as `?`. Every method may raise `StoreError`.
+
+    Attributes:
+        prefix: stands before the name of each table of a service.
+    """
+
+    prefix = ""
+
+    @abstractmethod
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        """All rows of a query."""
+
+    @abstractmethod
+    def rows_in(self, query: str, values: Sequence[str] | Sequence[bytes]) -> list[Columns]:
+        """All rows of a query that ends in `IN`, for any number of values."""
+
+    def value(self, query: str, values: Sequence[Any] = ()) -> Any:
+        """The first column of the first row; None without a row."""
+        rows = self.rows(query, values)
+        return rows[0][0] if rows else None
+
+
+class Snapshot(Sql):
+    """One moment of a store, with or without an owner.
+
+    Attributes:
+        meta: the store's named values, with its "uuid".
+    """
+
+    meta: Mapping[str, Any]
+
+    @abstractmethod
+    def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
+        """The rows of a query; the memory used does not grow with them."""
+
+    @abstractmethod
+    def renew(self) -> None:
+        """Show the newest commit."""
+
+    @abstractmethod
+    def damaged(self, reason: str) -> DefiniteError:
+        """E_STORE_REFUSED for damaged content, with what to do about it."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release the snapshot; harmless when repeated."""

@@ -1,0 +1,39 @@
+"""One PostgreSQL server for each process of a test run, and a schema in it for each test."""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Iterator
+
+import pytest
+
+from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
+
+
+@pytest.fixture(scope="session", autouse=True)
+def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the directories of deployments in PostgreSQL out of the user's home."""
+    with pytest.MonkeyPatch.context() as changed:
+        changed.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
+@pytest.fixture(scope="session")
+def postgres_installed() -> None:
+    """The README's commands need no server; CI installs one, so there its absence is a failure."""
+    if find_programs() is None and not os.environ.get("CI"):
+        pytest.skip("PostgreSQL is not installed")
+
+
+@pytest.fixture(scope="session")
+def postgres(postgres_installed: None) -> Iterator[PostgresServer]:
+    """A server that no test stops; no power fails, so it need not sync."""
+    with PostgresServer(fsync="off") as server:
+        yield server
+
+
+@pytest.fixture
+def postgres_url(postgres: PostgresServer) -> str:
+    """`--data` for a deployment that does not exist yet."""
+    return f"{postgres.url}&schema=t{uuid.uuid4().hex[:12]}"
