@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from pydantic import BaseModel
 
@@ -17,10 +17,8 @@ from raytx.orchestrator.core.saga import Saga, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import NEXT_SAMPLE
 from raytx.orchestrator.transaction_log.reader import LogReader
-
-# File in the data directory with the number of the next example that no run has taken
-NEXT_SAMPLE: Final = "next_sample"
 
 
 def take_samples(data: Path, number: int) -> int:

@@ -1,37 +1,29 @@
-"""Back up a data directory, with the deployment up or down.
-
-The copy is made beside its final place and renamed when it is complete, so an interrupted backup
-never has the name of one.
-"""
+"""Back up a deployment into a new data directory, while it is up or down."""
 
 from __future__ import annotations
 
 import errno
-import os
 import shutil
-import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from raytx.orchestrator.admin.copy import loaded
+from raytx.orchestrator.admin.new_directory import checked_target, draft_of
 from raytx.orchestrator.deploy.code_copy import FOLDER
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import stopped
+from raytx.orchestrator.storage.place import NEXT_SAMPLE, Place, stopped
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
 from raytx.orchestrator.storage.sqlite.snapshots import Snapshot, take_snapshots
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql
-from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.queries import counts_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raytx.orchestrator.storage.place import DeploymentRecord, Manifest
 
 # Called with the database that is being copied, the bytes copied so far, and their total.
@@ -41,16 +33,13 @@ Progress = Callable[[str, int, int], None]
 ROOM_BYTES: Final = 64 << 20
 # In a complete backup: what it is a backup of, and when it was taken.
 MARKER: Final = "backup.json"
-_UNFINISHED: Final = ".unfinished-"
-# The number of the next sample of `raytx load`; everything else is created at the next start.
-_SMALL_FILES: Final = ("next_sample",)
 
 
 class Backup(msgspec.Struct, frozen=True):
     """A complete backup; also the content of its `backup.json`.
 
     Attributes:
-        source: the data directory that was copied.
+        source: the place that was copied.
         taken_ms: the moment that all databases show, Unix ms.
         transactions: how many its log has.
         open: how many of them had not ended; `raytx up` on the backup finishes them.
@@ -66,11 +55,11 @@ class Backup(msgspec.Struct, frozen=True):
     seconds: float
 
 
-def back_up(directory: DataDirectory, target: Path, progress: Progress) -> Backup:
-    """Copy a data directory as it is at one moment.
+def back_up(place: Place, target: Path, progress: Progress) -> Backup:
+    """Copy a deployment as it is at one moment.
 
     Args:
-        directory: the data directory; a deployment may run on it, and is not delayed.
+        place: a deployment may run on it, and is not delayed.
         target: the backup; a new or empty directory on a disk of this machine.
         progress: called from time to time; see `Progress`.
 
@@ -79,46 +68,25 @@ def back_up(directory: DataDirectory, target: Path, progress: Progress) -> Backu
             a database cannot be read. Nothing is left of the backup.
     """
     began_s = time.monotonic()
-    target = _checked(directory, target)
-    with _draft_of(target) as draft, ExitStack() as stack:
-        # Before the log: otherwise it could count outcomes as sent that the copy has yet to decide
-        if directory.webhooks_path.is_file():
-            shutil.copy(directory.webhooks_path, draft)
-        moment = _take_moment(directory, draft)
-        for snapshot in moment.snapshots:
-            stack.callback(snapshot.close)
+    with draft_of(checked_target(place.path, target, "backup"), "backup") as draft:
         copy = DataDirectory(draft)
-        # First, so that a part of a backup is refused: it names databases that are not there yet.
-        copy.write_manifest(moment.manifest)
-        copied = _copy_databases(directory, draft, moment.snapshots, progress)
-        if moment.record is not None:
-            copy.write_record(stopped(moment.record))
-        for name in _SMALL_FILES:
-            if (directory.path / name).is_file():
-                shutil.copy(directory.path / name, draft / name)
+        if isinstance(place, DataDirectory):
+            taken_ms, copied = _copy_files(place, copy, progress)
+        else:
+            taken_ms = time.time_ns() // 1_000_000
+            with loaded(place, copy, lambda kind: progress(kind, 0, 0)):
+                copied = sum(path.stat().st_size for path in draft.glob("*/*.sqlite"))
         counts = _counts(copy.log_path)
         backup = Backup(
-            source=str(directory.path),
-            taken_ms=moment.taken_ms,
+            source=place.data,
+            taken_ms=taken_ms,
             transactions=sum(counts.values()),
             open=sum(counts.values()) - counts["committed"] - counts["aborted"],
             bytes=copied,
             seconds=round(time.monotonic() - began_s, 2),
         )
         _write_marker(draft / MARKER, backup)
-        _sync(draft)
-        draft.rename(target)
-        REAL_FILES.sync_directory(target.parent)
     return backup
-
-
-def unfinished_backups(folder: Path) -> list[Path]:
-    """What killed backups have left in a folder."""
-    return [
-        path
-        for path in sorted(folder.glob(f"*{_UNFINISHED}*"))
-        if path.is_dir() and not DataDirectory(path).is_taken()
-    ]
 
 
 class _Moment(msgspec.Struct):
@@ -137,55 +105,25 @@ class _Moment(msgspec.Struct):
     snapshots: list[Snapshot]
 
 
-def _checked(directory: DataDirectory, target: Path) -> Path:
-    """Return the target's real path, or refuse it."""
-    target = target.expanduser().resolve()
-    source = directory.path.resolve()
-    if source in (target, *target.parents):
-        raise _refused(target, f"it lies inside the data directory {source}: name another place")
-    if target.exists() and not target.is_dir():
-        raise _refused(target, "it is a file: name a new directory")
-    try:
-        if target.is_dir() and any(target.iterdir()):
-            raise _refused(target, "it is not empty: name a new directory")
-    except OSError as error:
-        raise _refused(target, f"it cannot be read ({error.strerror})") from None
-    if target.is_mount():
-        raise _refused(target, "a file system is mounted there: name a new directory inside it")
-    if not target.parent.is_dir():
-        raise _refused(target, f"there is no directory {target.parent}: create it first")
-    if kind := unsafe_file_system(target):
-        raise _refused(
-            target,
-            f"it lies on {kind}, {danger_of(kind)}: name a directory on a disk of this machine, "
-            "and copy the complete backup from there",
-        )
-    return target
-
-
-@contextmanager
-def _draft_of(target: Path) -> Iterator[Path]:
-    """Create the directory that becomes the backup; it is removed where that fails."""
-    draft = None
-    try:
-        draft = Path(tempfile.mkdtemp(prefix=f"{target.name}{_UNFINISHED}", dir=target.parent))
-        # Tells a backup that runs from one that was killed.
-        lock = DataDirectory(draft).lock()
-        try:
-            yield draft
-        finally:
-            lock.release()
-    except StoreError as error:
-        raise _refused(target, f"the databases cannot be copied: {error}") from error
-    except OSError as error:
-        reason = error.strerror or str(error)
-        if error.errno in (errno.ENOTEMPTY, errno.EEXIST):
-            reason = "another program has written there meanwhile"
-        place = target.parent if draft is None else "it"
-        raise _refused(target, f"{place} cannot be written: {reason}") from error
-    finally:
-        if draft is not None:
-            shutil.rmtree(draft, ignore_errors=True)
+def _copy_files(
+    directory: DataDirectory, copy: DataDirectory, progress: Progress
+) -> tuple[int, int]:
+    """Copy a data directory page by page; returns the moment that it shows, and the bytes."""
+    # Before the log: otherwise it could count outcomes as sent that the copy has yet to decide
+    if directory.webhooks_path.is_file():
+        shutil.copy(directory.webhooks_path, copy.path)
+    moment = _take_moment(directory, copy.path)
+    with ExitStack() as stack:
+        for snapshot in moment.snapshots:
+            stack.callback(snapshot.close)
+        # First, so that a part of a backup is refused: it names databases that are not there yet.
+        copy.write_manifest(moment.manifest)
+        copied = _copy_databases(directory, copy.path, moment.snapshots, progress)
+    if moment.record is not None:
+        copy.write_record(stopped(moment.record))
+    if (directory.path / NEXT_SAMPLE).is_file():
+        shutil.copy(directory.path / NEXT_SAMPLE, copy.path)
+    return moment.taken_ms, copied
 
 
 def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
@@ -269,21 +207,3 @@ def _write_marker(path: Path, backup: Backup) -> None:
         file.write(msgspec.json.format(msgspec.json.encode(backup), indent=2) + b"\n", 0)
     finally:
         file.close()
-
-
-def _sync(draft: Path) -> None:
-    """Make all files of a directory durable, and their names."""
-    for folder, _, names in os.walk(draft):
-        for name in names:
-            path = Path(folder, name)
-            if not path.is_symlink():
-                fd = os.open(path, os.O_RDONLY)
-                try:
-                    os.fsync(fd)
-                finally:
-                    os.close(fd)
-        REAL_FILES.sync_directory(Path(folder))
-
-
-def _refused(target: Path, reason: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.DATA_DIR, f"backup {target}: {reason}")

@@ -28,22 +28,23 @@ def backup(
     data: Data = DATA_DEFAULT,
     as_json: Json = False,
 ) -> None:
-    """Copy the data directory as it is at one moment, with the deployment up or down.
+    """Copy the data as it is at one moment into a directory, with the deployment up or down.
 
     Transactions continue meanwhile. `raytx up --data TO` starts a deployment on the copy.
 
     Example: raytx backup /backups/orders-monday --data orders
     """
-    from raytx.orchestrator.admin.backup import back_up, unfinished_backups  # noqa: PLC0415
+    from raytx.orchestrator.admin.backup import back_up  # noqa: PLC0415
+    from raytx.orchestrator.admin.new_directory import unfinished_backups  # noqa: PLC0415
 
     with report_errors(as_json=as_json):
-        directory = existing(data)
+        place = existing(data)
         to = to.expanduser().resolve()
         for path in unfinished_backups(to.parent):
             print_note(f"{path} is the rest of a backup that was killed: delete it")
-        with _interrupted_by_sigterm(), output.progress_bar() as progress:
+        with interrupted_by_sigterm(), output.progress_bar() as progress:
             made = back_up(
-                directory,
+                place,
                 to,
                 lambda name, done, total: progress(f"{name}, MiB", done >> 20, total >> 20),
             )
@@ -62,8 +63,8 @@ def _text(made: Backup, to: Path) -> Text:
 
 
 @contextmanager
-def _interrupted_by_sigterm() -> Iterator[None]:
-    """Let SIGTERM interrupt like Ctrl-C, so that nothing is left of the backup."""
+def interrupted_by_sigterm() -> Iterator[None]:
+    """Let SIGTERM interrupt like Ctrl-C, so that nothing is left of a backup or a copy."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield

@@ -13,6 +13,7 @@ import typer
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.backup import backup
 from raytx.orchestrator.cli.console import console
+from raytx.orchestrator.cli.copy import copy
 from raytx.orchestrator.cli.doctor import doctor
 from raytx.orchestrator.cli.down import down
 from raytx.orchestrator.cli.list_transactions import list_transactions
@@ -219,6 +220,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "reload": reload,
         "down": down,
         "backup": backup,
+        "copy": copy,
         "doctor": doctor,
         "submit": submit,
         "serve": serve,

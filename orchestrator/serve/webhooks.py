@@ -1,7 +1,7 @@
 """Sends the outcome of every transaction to the URLs that the operator has configured.
 
 The outcomes are read from the transaction log, so none is lost when this process ends.
-`webhooks.json` in the data directory has how far they were read, and which ones wait for a 2xx.
+The place's note `webhooks.json` has how far they were read, and which ones wait for a 2xx.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ import msgspec
 
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.retry import RetryPolicy
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.http_connections import Connections
 from raytx.orchestrator.rpc.signed_messages import Signer
 from raytx.orchestrator.serve.documents import Event, as_document, encode
 from raytx.orchestrator.storage.owner_lock import try_lock
-from raytx.orchestrator.storage.place import write_durably
+from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.reader import LogReader, Position
 from raytx.orchestrator.user_code import describe_failure
 
 if TYPE_CHECKING:
@@ -60,16 +60,18 @@ class WebhookState(msgspec.Struct, frozen=True):
         log: uuid of the transaction log.
         sequence: the last record of the log that was read.
         waiting: transactions among those read whose outcome has not been accepted.
+        history: in which that record has its sequence; see `Position`.
     """
 
     schema: int
     log: str
     sequence: int
     waiting: list[str]
+    history: int = 0
 
 
 class Webhooks:
-    """Sends outcomes while it is entered, `async with`; one process of a data directory does so.
+    """Sends outcomes while it is entered, `async with`; one process of a machine does so.
 
     Args:
         client: of the deployment.
@@ -92,7 +94,7 @@ class Webhooks:
         self._receivers = {saga: Connections(url, ANSWER_S_MAX, None) for saga, url in urls.items()}
         self._place = client.deployment.place
         self._path = self._place.webhooks_path
-        self._log, self._sequence = "", 0
+        self._log, self._position = "", Position(0, 0)
         # Outcomes that have not been accepted, by transaction; None: its task has not begun
         self._waiting: dict[str, asyncio.Task[None] | None] = {}
         self._places = asyncio.Semaphore(SENDING_MAX)
@@ -122,7 +124,8 @@ class Webhooks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             if self._log:
-                write_durably(self._path, self._state())
+                with suppress(IndefiniteError):
+                    self._save(self._state())
             os.close(lock)
 
     async def _send_all(self) -> None:
@@ -130,19 +133,19 @@ class Webhooks:
         while True:
             try:
                 if not self._log:
-                    self._load()
+                    await asyncio.to_thread(self._load)
                 # At first, what waits since the last run
                 unsent = [one for one, task in self._waiting.items() if task is None]
                 room = WAITING_MAX - len(self._waiting)
-                sequence, found = await asyncio.to_thread(self._read, unsent, room)
+                position, found = await asyncio.to_thread(self._read, unsent, room)
                 # At once, so that what is written never counts as read what nobody sends
-                self._sequence = sequence
+                self._position = position
                 for one in found:
                     self._start(one)
                 # The log has forgotten those whose task has not begun now
                 self._waiting = {one: task for one, task in self._waiting.items() if task}
                 if (state := self._state()) != written:
-                    await asyncio.to_thread(write_durably, self._path, state)
+                    await asyncio.to_thread(self._save, state)
                     written = state
             except Exception as error:  # noqa: BLE001 - whatever it was, it is tried again
                 _LOGGER.warning("webhooks wait: %s", describe_failure(error))
@@ -150,21 +153,23 @@ class Webhooks:
             await asyncio.sleep(POLL_S)
 
     def _state(self) -> WebhookState:
-        return WebhookState(STATE_SCHEMA, self._log, self._sequence, list(self._waiting))
+        history, sequence = self._position
+        return WebhookState(STATE_SCHEMA, self._log, sequence, list(self._waiting), history)
 
     def _load(self) -> None:
-        """Read `webhooks.json`; without one, begin with what is decided from now on."""
+        """Read how far outcomes were sent; without a note, begin with what is decided from now."""
+        stored = msgspec.convert(self._place.read_note(WEBHOOKS), WebhookState | None)
         with closing(LogReader(self._place.read_log())) as log:
-            state = WebhookState(STATE_SCHEMA, log.uuid, log.last_record, [])
-            with suppress(FileNotFoundError):
-                stored = msgspec.json.decode(self._path.read_bytes(), type=WebhookState)
-                if stored.log == log.uuid:
-                    state = stored
-            self._sequence = min(state.sequence, log.last_record)
-            self._waiting = dict.fromkeys(state.waiting)
+            self._position = log.end
+            if stored is not None and stored.log == log.uuid:
+                self._position = log.resume(Position(stored.history, stored.sequence))
+                self._waiting = dict.fromkeys(stored.waiting)
             self._log = log.uuid
 
-    def _read(self, unsent: list[str], room: int) -> tuple[int, list[TransactionSummary]]:
+    def _save(self, state: WebhookState) -> None:
+        self._place.write_note(WEBHOOKS, state)
+
+    def _read(self, unsent: list[str], room: int) -> tuple[Position, list[TransactionSummary]]:
         """Read what was decided since the last call.
 
         Args:
@@ -172,10 +177,11 @@ class Webhooks:
             room: how many decisions to read at most.
 
         Returns:
-            The sequence of the last record that was read, and the transactions that the log knows.
+            How far the log was read, and the transactions that the log knows.
         """
-        sequence, decided = self._sequence, []
+        decided = []
         with closing(LogReader(self._place.read_log())) as log:
+            history, sequence = log.resume(self._position)
             records = log.records_after(sequence) if room > 0 else iter(())
             for record in records:
                 sequence = record.sequence
@@ -184,12 +190,12 @@ class Webhooks:
                     if len(decided) == room:
                         break
             known = [log.lookup(one) for one in dict.fromkeys([*unsent, *decided])]
-        return sequence, [one for one in known if one is not None]
+        return Position(history, sequence), [one for one in known if one is not None]
 
     def _start(self, found: TransactionSummary) -> None:
         receiver = self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
-        # A key that was cancelled before its submit has no saga
-        if receiver is None or not found.saga:
+        # A key that was cancelled before its submit has no saga; a failover may lose a decision
+        if receiver is None or not found.saga or not found.decided_ms:
             self._waiting.pop(found.transaction, None)
             return
         task = asyncio.create_task(self._send(receiver, found))

@@ -4,9 +4,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
+
+import msgspec
 
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
@@ -27,6 +31,7 @@ from raytx.orchestrator.storage.sqlite.service_tables import (
     SqliteServiceTables,
     create_store,
 )
+from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
 
 
 class DataDirectory(Place):
@@ -92,6 +97,31 @@ class DataDirectory(Place):
 
     def read_service(self, name: str) -> SqliteServiceSnapshot:
         return SqliteServiceSnapshot(self.service_path(name))
+
+    @contextmanager
+    def read_all(self) -> Iterator[Mapping[str, Snapshot]]:
+        manifest = self.manifest()
+        with ExitStack() as stack:
+            found: dict[str, Snapshot] = {LOG_KIND: stack.enter_context(closing(self.read_log()))}
+            for name in manifest.services if manifest else ():
+                found[service_kind(name)] = stack.enter_context(closing(self.read_service(name)))
+            yield found
+
+    def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
+        manifest = self.create_stores(filter(None, map(service_of, snapshots)))
+        for kind, snapshot in snapshots.items():
+            progress(kind)
+            name = service_of(kind)
+            with closing(self.open_service(name, "") if name else self.open_log("")) as tables:
+                tables.load(kind, snapshot)
+        return manifest
+
+    def read_note(self, name: str) -> Any:
+        path = self.path / name
+        return msgspec.json.decode(path.read_bytes()) if path.exists() else None
+
+    def write_note(self, name: str, value: object) -> None:
+        write_durably(self.path / name, value)
 
     def check_location(self) -> list[str]:
         return check_directory(self.path, is_new=not self._manifest_path.exists())

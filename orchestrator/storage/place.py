@@ -8,6 +8,8 @@ import os
 import tempfile
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -25,6 +27,10 @@ if TYPE_CHECKING:
 DIRECTORY_SCHEMA = 1
 # A process that only checks whether the lock is held takes it for a moment.
 LOOK_S_MAX = 0.1
+# The note of how far `raytx serve` has sent the outcomes
+WEBHOOKS = "webhooks.json"
+# The file with the number of the next sample of `raytx load`
+NEXT_SAMPLE = "next_sample"
 _T = TypeVar("_T")
 
 
@@ -155,8 +161,7 @@ class Place(ABC):
         self.path = Path(path).expanduser().absolute()
         self.data = str(self.path)
         self.token_path = self.path / "ray.token"
-        # How far `raytx serve` has sent the outcomes
-        self.webhooks_path = self.path / "webhooks.json"
+        self.webhooks_path = self.path / WEBHOOKS
         self._record_path = self.path / "deployment.json"
 
     @abstractmethod
@@ -214,6 +219,28 @@ class Place(ABC):
     @abstractmethod
     def read_service(self, name: str) -> Snapshot:
         """Take a snapshot of a service's store; errors as of `read_log`."""
+
+    @abstractmethod
+    def read_all(self) -> AbstractContextManager[Mapping[str, Snapshot]]:
+        """Snapshots of all stores by kind, the log's first.
+
+        They show one moment if the place is shared, or if nothing runs on it.
+        """
+
+    @abstractmethod
+    def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
+        """Create the stores of an empty place with the content of another one's `read_all`."""
+
+    def unload(self) -> None:  # noqa: B027 - a directory is loaded as a draft, which is removed
+        """Remove what `load` has just created."""
+
+    @abstractmethod
+    def read_note(self, name: str) -> Any:
+        """Plain data that a program beside the deployment keeps with its stores; None without."""
+
+    @abstractmethod
+    def write_note(self, name: str, value: object) -> None:
+        """Replace a note durably."""
 
     def begin_run(self, run: str) -> None:  # noqa: B027 - on one machine the lock does that
         """Let only actors of this run open the stores from now on."""
@@ -406,7 +433,7 @@ def directory_errors(path: Path) -> Any:
         raise _bad_directory(path, error.strerror or str(error)) from error
 
 
-def write_durably(path: Path, value: msgspec.Struct) -> None:
+def write_durably(path: Path, value: object) -> None:
     """Replace a JSON file (0600) of a data directory, atomically and durably.
 
     Raises:

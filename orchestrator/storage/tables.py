@@ -36,6 +36,8 @@ LEDGER_COLUMNS: Final = (
 OPEN_STATES: Final = (0, 5)
 # The meta value that says that ledger rows were purged: the others do not add up to the state
 PURGED: Final = "purged"
+# The log's meta value with (history, last record before it) for the last failovers and restarts
+CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
 
 
@@ -58,6 +60,11 @@ class SupersededError(Exception):
 def service_kind(service: str) -> str:
     """The kind of a service's store, which is checked when it is opened."""
     return f"service/{service}"
+
+
+def service_of(kind: str) -> str:
+    """The service whose store has this kind; "" for the log."""
+    return kind.partition("/")[2]
 
 
 class Tables(ABC):

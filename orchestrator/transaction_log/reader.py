@@ -10,7 +10,7 @@ import threading
 import time
 from contextlib import closing
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -27,7 +27,7 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.tables import Snapshot
+from raytx.orchestrator.storage.tables import CUTS, Snapshot
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
     Backlog,
@@ -60,6 +60,13 @@ class StoredRecord(msgspec.Struct, frozen=True):
     sequence: int
     at_ms: int
     record: Record
+
+
+class Position(NamedTuple):
+    """How far a log was read: the sequence of a record, and the history in which it has that."""
+
+    history: int
+    sequence: int
 
 
 class LogReader:
@@ -193,6 +200,18 @@ class LogReader:
             envelope = decode_record(data)
             yield StoredRecord(found, envelope.at_ms, envelope.record)
 
+    @property
+    def end(self) -> Position:
+        """The position after the newest record."""
+        return Position(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
+
+    def resume(self, position: Position) -> Position:
+        """Where to go on reading: a failover may have lost records, and others have their numbers."""
+        cuts = [
+            last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
+        ]
+        return Position(self.end.history, min(position.sequence, self.last_record, *cuts))
+
     def lookup(
         self, transaction: str, query: TransactionQuery | None = None
     ) -> TransactionSummary | None:
@@ -248,7 +267,7 @@ class LogFollower:
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._reader = LogReader(snapshot)
-        self._sequence = self._reader.last_record
+        self._position = self._reader.end
 
     def __enter__(self) -> Self:
         return self
@@ -288,8 +307,9 @@ class LogFollower:
             DefiniteError: E_STORE_REFUSED.
         """
         for _ in self._snapshots(limit_s):
-            for record in self._reader.records_after(self._sequence):
-                self._sequence = record.sequence
+            self._position = self._reader.resume(self._position)
+            for record in self._reader.records_after(self._position.sequence):
+                self._position = self._position._replace(sequence=record.sequence)
                 found = self._reader.lookup(record.record.transaction, query)
                 if found is not None:
                     yield record, found

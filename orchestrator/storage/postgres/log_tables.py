@@ -29,8 +29,9 @@ from raytx.orchestrator.storage.postgres.turn_function import (
     upsert,
 )
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, UNSETTLED, SqlLogTables
-from raytx.orchestrator.storage.tables import LogChanges
+from raytx.orchestrator.storage.tables import CUTS, LogChanges
 
+CUTS_MAX = 1_000
 _DECIDED = "state, decided_sequence, decided_ms, attempts"
 _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 
@@ -63,6 +64,13 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         "stores": upsert("stores", "name", "uuid, sequence"),
         "meta": upsert("meta", "name", "value"),
     }
+
+    def commit(self) -> None:
+        cuts = self.meta(CUTS, [(0, 0)])
+        if self._changes is not None and cuts[-1][0] != self._history:
+            cut = self._history, self.meta("last_record")
+            self._changes.meta.append((CUTS, [*cuts, cut][-CUTS_MAX:]))
+        super().commit()
 
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         dropped = set()

@@ -5,9 +5,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+import msgspec
 
 from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, Loss, Manifest, Place
 from raytx.orchestrator.storage.postgres.histories import enter_history, read_losses
+from raytx.orchestrator.storage.postgres.loading import load_schema, unload_schema
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
 from raytx.orchestrator.storage.postgres.schema import (
     StoreEntry,
@@ -16,9 +21,13 @@ from raytx.orchestrator.storage.postgres.schema import (
     read_catalog,
 )
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
-from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot, borrowed
+from raytx.orchestrator.storage.postgres.snapshot import (
+    PostgresSnapshot,
+    borrowed,
+    snapshots_of_all,
+)
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import LOG_KIND, service_kind
+from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
 
 
 class PostgresPlace(Place):
@@ -75,6 +84,29 @@ class PostgresPlace(Place):
     def read_service(self, name: str) -> PostgresSnapshot:
         return PostgresSnapshot(self.url, service_kind(name))
 
+    def read_all(self) -> AbstractContextManager[Mapping[str, Snapshot]]:
+        return snapshots_of_all(self.url)
+
+    def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
+        load_schema(self.url, snapshots, progress)
+        return self.create_stores(())
+
+    def unload(self) -> None:
+        unload_schema(self.url)
+
+    def read_note(self, name: str) -> Any:
+        with borrowed(self.url) as connection:
+            text = connection.value("SELECT json FROM notes WHERE name = ?", [name])
+        return text and msgspec.json.decode(text)
+
+    def write_note(self, name: str, value: object) -> None:
+        with borrowed(self.url) as connection:
+            connection.rows(
+                "INSERT INTO notes VALUES (?, ?) "
+                "ON CONFLICT (name) DO UPDATE SET json = excluded.json",
+                [name, msgspec.json.encode(value).decode()],
+            )
+
     def begin_run(self, run: str) -> None:
         with borrowed(self.url) as connection:
             connection.rows("UPDATE deployment SET run = ?", [run])
@@ -85,7 +117,5 @@ class PostgresPlace(Place):
 
 
 def _manifest_of(catalog: Mapping[str, StoreEntry]) -> Manifest:
-    services = {
-        kind.partition("/")[2]: one.uuid for kind, one in catalog.items() if kind != LOG_KIND
-    }
+    services = {service_of(kind): one.uuid for kind, one in catalog.items() if kind != LOG_KIND}
     return Manifest(DIRECTORY_SCHEMA, catalog[LOG_KIND].uuid, services)

@@ -16,7 +16,7 @@ import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.connection import Connection, damaged
-from raytx.orchestrator.storage.tables import LOG_KIND, Sql
+from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
 
 if TYPE_CHECKING:
     from raytx.orchestrator.storage.postgres.url import DatabaseUrl
@@ -59,6 +59,7 @@ CREATE TABLE turns (  -- the newest ones of each store
     at timestamptz NOT NULL DEFAULT now(),
     PRIMARY KEY (store, number)
 );
+CREATE TABLE notes (name {_TEXT} PRIMARY KEY, json {_TEXT});
 CREATE TABLE days (store {_NUMBER}, day {_NUMBER}, PRIMARY KEY (store, day));
 CREATE TABLE histories (
     floor bigint PRIMARY KEY,  -- no lower epoch counts in it
@@ -227,7 +228,7 @@ def create_store(connection: Connection, kind: str) -> StoreEntry:
     """Create the tables of the log or of a service, in the caller's transaction."""
     number = connection.value("SELECT count(*) FROM catalog")
     # The number keeps names apart that are the same in what an identifier may have
-    name = re.sub(r"[^a-z0-9]", "_", kind.partition("/")[2].lower())[:30]
+    name = re.sub(r"[^a-z0-9]", "_", service_of(kind).lower())[:30]
     entry = StoreEntry(
         number, kind, "" if kind == LOG_KIND else f"s{number}_{name}_", uuid.uuid4().hex
     )

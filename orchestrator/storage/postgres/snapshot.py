@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import atexit
 import os
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.postgres.connection import (
     may_pass,
     user_error,
 )
-from raytx.orchestrator.storage.postgres.schema import find_store, read_meta
+from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog, read_meta
 from raytx.orchestrator.storage.tables import Columns, Snapshot, StoreError
 
 if TYPE_CHECKING:
@@ -42,14 +42,15 @@ class PostgresSnapshot(PostgresSql, Snapshot):
     Args:
         url: of the deployment.
         kind: of the store.
+        moment: a snapshot that another transaction has exported; "" for now.
 
     Raises:
         DefiniteError: E_STORE_REFUSED; E_DATA_DIR.
         IndefiniteError: E_UNREACHABLE, here and in every method: the server does not answer.
     """
 
-    def __init__(self, url: DatabaseUrl, kind: str) -> None:
-        self._url, self._kind = url, kind
+    def __init__(self, url: DatabaseUrl, kind: str, moment: str = "") -> None:
+        self._url, self._kind, self._moment = url, kind, moment
         self._connection: Connection | None = None
         self._cursors = count()
         self.renew()
@@ -83,11 +84,10 @@ class PostgresSnapshot(PostgresSql, Snapshot):
                 "SET LOCAL idle_in_transaction_session_timeout = 0; "
                 "SET LOCAL plan_cache_mode = force_custom_plan; SET LOCAL enable_seqscan = off; "
                 f"LOCK TABLE {', '.join(store.by_day)} IN ACCESS SHARE MODE"
+                + (f"; SET TRANSACTION SNAPSHOT '{self._moment}'" if self._moment else "")
             )
-            self.prefix, self.meta = (
-                store.prefix,
-                {**read_meta(connection, store), "uuid": store.uuid},
-            )
+            self.meta = {**read_meta(connection, store), "uuid": store.uuid}
+            self.prefix = store.prefix
         except BaseException as error:
             self.close()
             if isinstance(error, psycopg.Error):
@@ -101,6 +101,22 @@ class PostgresSnapshot(PostgresSql, Snapshot):
         connection, self._connection = self._connection, None
         if connection is not None:
             _give_back(self._url, connection)
+
+
+@contextmanager
+def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, Snapshot]]:
+    """Snapshots of all stores, by kind, that show one moment."""
+    with ExitStack() as stack:
+        with borrowed(url) as connection:
+            catalog = read_catalog(connection, url)
+            tables = ", ".join(table for store in catalog.values() for table in store.by_day)
+            connection.script(f"BEGIN; LOCK TABLE {tables} IN ACCESS SHARE MODE")
+            moment = connection.value("SELECT pg_export_snapshot()")
+            found: dict[str, Snapshot] = {
+                kind: stack.enter_context(closing(PostgresSnapshot(url, kind, moment)))
+                for kind in catalog
+            }
+        yield found
 
 
 @contextmanager

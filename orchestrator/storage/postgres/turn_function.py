@@ -16,15 +16,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CLAIM_TYPES: Final = ["bigint"] * 5
-# The type of a column by its name; the others are numbers
-_TYPES: Final = (
-    dict.fromkeys(
-        ("txn", "key", "saga", "business_key", "code", "message", "service", "step", "operation"),
-        "text",
-    )
-    | dict.fromkeys(("facet", "stretch", "incarnation", "run", "name", "uuid"), "text")
-    | dict.fromkeys(("data", "digest", "fingerprint", "request", "result", "value"), "bytea")
-)
+_BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
+_TEXTS: Final = {
+    *("txn", "key", "saga", "business_key", "code", "message", "service", "step", "operation"),
+    *("facet", "stretch", "incarnation", "run", "name", "uuid"),
+}
 
 
 class Statement(NamedTuple):
@@ -32,6 +28,11 @@ class Statement(NamedTuple):
 
     columns: list[str]
     text: str
+
+
+def type_of(column: str) -> str:
+    """The type of a column, which is the same in all tables of a store."""
+    return "text" if column in _TEXTS else "bytea" if column in _BYTES else "bigint"
 
 
 def insert(table: str, columns: str, on_conflict: str = "") -> Statement:
@@ -74,7 +75,7 @@ class TurnFunction:
 
     def __init__(self, prefix: str, statements: Mapping[str, Statement]) -> None:
         self._types = {
-            name: [_TYPES.get(column, "bigint") for column in statement.columns]
+            name: [type_of(column) for column in statement.columns]
             for name, statement in statements.items()
         }
         types = CLAIM_TYPES + [f"{one}[]" for some in self._types.values() for one in some]

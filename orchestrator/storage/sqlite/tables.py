@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.contents import chunks_of, meta_of
 from raytx.orchestrator.storage.sqlite.database import (
     OwnedDatabase,
     open_reader,
@@ -160,6 +161,18 @@ class SqliteTables(Tables):
     @property
     def size_bytes(self) -> int:
         return database_bytes(self._path)
+
+    def load(self, kind: str, snapshot: Snapshot) -> None:
+        """Fill a new database with the content of another store of its kind."""
+        for table, rows in chunks_of(kind, snapshot):
+            marks = ", ".join("?" * len(rows[0]))
+            self._commit_rows(f"INSERT INTO {table.name} ({table.columns}) VALUES ({marks})", rows)  # noqa: S608 - constants
+        self._commit_rows(SET_META, list(meta_of(snapshot).items()))
+
+    def _commit_rows(self, statement: str, rows: Sequence[Columns]) -> None:
+        self.begin()
+        self._execute(statement, rows)
+        self.commit()
 
     def _write(self, changes: object) -> None:
         for name, statement in self._STATEMENTS.items():

@@ -86,7 +86,7 @@ class Desk:
         return self.runner.run(works, retention, NOW_MS, admitting=admitting)
 
     def state(self) -> dict[str, object]:
-        keys = self.store.keys()
+        keys = self.store.sorted_keys()
         return {key: msgspec.msgpack.decode(self.store.value(key)) for key in keys}
 
     def row(self, number: int = 1):

@@ -96,7 +96,7 @@ class Rig:
         return [outcome.reply for outcome in self.runner.run(given, retention, now_ms)]
 
     def state(self):
-        return OperationState(BatchState(self.store.value, self.store.keys))
+        return OperationState(BatchState(self.store.value, self.store.sorted_keys))
 
     def rows(self):
         reader = self.service.reader(SqliteServiceSnapshot(self.path))

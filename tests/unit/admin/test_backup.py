@@ -17,7 +17,8 @@ import pytest
 from raytx.actors.shop import app
 from raytx.orchestrator.admin import backup
 from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.admin.backup import MARKER, back_up, unfinished_backups
+from raytx.orchestrator.admin.backup import MARKER, back_up
+from raytx.orchestrator.admin.new_directory import unfinished_backups
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite import snapshots

@@ -35,7 +35,7 @@ class FakeClient:
     """Records what is asked of it; every handle gets `answer`, or stays open without one."""
 
     def __init__(self, directory: DataDirectory) -> None:
-        self.deployment = SimpleNamespace(app=shop, directory=directory, settings=Settings())
+        self.deployment = SimpleNamespace(app=shop, place=directory, settings=Settings())
         self.asked: list[tuple[str, dict[str, Any]]] = []
         self.answer: Outcome | RaytxError | None = COMMITTED
         self.handles: list[Handle] = []

@@ -351,7 +351,7 @@ def test_of_two_bounds_the_narrower_one_is_searched_from(
         steps[0] += 1
 
     with closing(LogReader(SqliteLogSnapshot(far_apart))) as log:
-        log._connection.set_progress_handler(count, 1)
+        log._sql.connection.set_progress_handler(count, 1)
         assert [one.transaction for one in log.find(query)] == [
             id_apart(number) for number in expected
         ]
@@ -373,4 +373,4 @@ def test_one_transaction_is_held_against_the_bounds_too(
     far_apart: Path, query: TransactionQuery, fits_it: bool
 ) -> None:
     with closing(LogReader(SqliteLogSnapshot(far_apart))) as log:
-        assert (lookup(log._connection, id_apart(200), query) is not None) is fits_it
+        assert (lookup(log._sql, id_apart(200), query) is not None) is fits_it

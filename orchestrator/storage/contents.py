@@ -1,0 +1,86 @@
+"""All that a store holds, table by table, in the form in which any engine can load it.
+
+Who owned the store, and how many commits it had, is not part of that.
+"""
+
+# ruff: noqa: S608 - queries are made of constants and the names of tables
+
+from __future__ import annotations
+
+import hashlib
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, LOG_KIND, PURGED, Columns, Snapshot
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+# A row may have a megabyte
+CHUNK_ROWS: Final = 500
+
+
+class Table(NamedTuple):
+    """A table, with the columns that all engines have, and those that it is sorted by."""
+
+    name: str
+    columns: str
+    key: str
+
+
+_LOG: Final = (
+    Table("records", "sequence, crc, data", "sequence"),
+    Table(
+        "transactions",
+        "txn, key, saga, version, business_key, partition, began_ms, deadline_ms, begun_sequence, "
+        "state, decided_sequence, decided_ms, code, message, service, step, attempts, "
+        "ended_sequence, ended_ms, parked, recoveries, taken_sequence",
+        "txn",
+    ),
+    Table("keys", "digest, begun_sequence", "digest"),
+    Table("facets", "facet, stretch", "facet, stretch"),
+    Table("parkings", "txn, sequence", "txn, sequence"),
+    Table("resolutions", "txn, step, sequence, awaited", "txn, step"),
+    Table("acts", "number, txn, at_ms, crc, data", "number"),
+    Table("pauses", "saga, service, data", "saga, service"),
+    Table("partitions", "partition, shard, epoch, incarnation", "partition"),
+    Table("shards", "shard, run, incarnation, takes, last_sequence", "shard"),
+)
+_SERVICE: Final = (
+    Table("ledger", LEDGER_COLUMNS, "txn, step"),
+    Table("state", "key, value, crc", "key"),
+    Table("epochs", "partition, epoch", "partition"),
+)
+_META: Final = (
+    "base_sequence",
+    "last_record",
+    "watermark_ms",
+    "pauses_version",
+    "retention",
+    PURGED,
+)
+
+
+def chunks_of(kind: str, snapshot: Snapshot) -> Iterator[tuple[Table, list[Columns]]]:
+    """All rows of a store, some at a time."""
+    for table in _LOG if kind == LOG_KIND else _SERVICE:
+        rows = snapshot.stream(
+            f"SELECT {table.columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"
+        )
+        while chunk := list(islice(rows, CHUNK_ROWS)):
+            yield table, chunk
+
+
+def meta_of(snapshot: Snapshot) -> dict[str, Any]:
+    """The named values that belong to the content of a store."""
+    return {name: snapshot.meta[name] for name in _META if name in snapshot.meta}
+
+
+def digest_of(kind: str, snapshot: Snapshot) -> bytes:
+    """A digest of the whole content: the same for a store and its copy in any engine."""
+    digest = hashlib.blake2b(msgspec.msgpack.encode(meta_of(snapshot)))
+    for table, chunk in chunks_of(kind, snapshot):
+        digest.update(msgspec.msgpack.encode((table.name, chunk)))
+    return digest.digest()

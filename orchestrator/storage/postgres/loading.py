@@ -1,0 +1,96 @@
+"""Fill a new schema with the content of another deployment."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.contents import Table, chunks_of, meta_of
+from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key
+from raytx.orchestrator.storage.postgres.connection import Connection, array
+from raytx.orchestrator.storage.postgres.days import create_day, days_of
+from raytx.orchestrator.storage.postgres.histories import enter_history
+from raytx.orchestrator.storage.postgres.schema import (
+    StoreEntry,
+    create_deployment,
+    create_store,
+    write_meta,
+)
+from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.turn_function import type_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+    from raytx.orchestrator.storage.tables import Columns, Snapshot
+
+_ALL_TABLES = (
+    "SELECT string_agg(oid::regclass::text, ', ') FROM pg_class WHERE relkind IN ('r', 'p') "
+    "AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"
+)
+
+
+def load_schema(
+    url: DatabaseUrl, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]
+) -> None:
+    """See `Place.load`; it is one transaction."""
+    with borrowed(url) as connection, connection.driver.transaction():
+        connection.script("SET LOCAL idle_in_transaction_session_timeout = 0")
+        create_deployment(connection, url)
+        for kind, snapshot in snapshots.items():
+            progress(kind)
+            _load(connection, create_store(connection, kind), snapshot)
+        enter_history(connection)
+        connection.script(f"ANALYZE {connection.value(_ALL_TABLES)}")
+
+
+def unload_schema(url: DatabaseUrl) -> None:
+    """See `Place.unload`; the schema stays, since an administrator may have created it."""
+    with borrowed(url) as connection:
+        connection.script(f"DROP TABLE {connection.value(_ALL_TABLES)}; DROP FUNCTION claim")
+
+
+def _load(connection: Connection, store: StoreEntry, snapshot: Snapshot) -> None:
+    days: set[int] = set()
+    for chunk in chunks_of(store.kind, snapshot):
+        for table, names, rows in _as_stored(store, *chunk):
+            columns = dict(zip(names.split(", "), zip(*rows, strict=True), strict=True))
+            if store.prefix + table in store.by_day:
+                for day in days_of(columns.get("txn") or columns["stretch"]) - days:
+                    create_day(connection, store, day)
+                    days.add(day)
+            marks = ", ".join(f"?::{type_of(name)}[]" for name in columns)
+            connection.rows(
+                f"INSERT INTO {store.prefix}{table} ({names}) SELECT * FROM unnest({marks})",  # noqa: S608 - constants
+                [array(type_of(name), values) for name, values in columns.items()],
+            )
+    for name, value in meta_of(snapshot).items():
+        write_meta(connection, store, name, value)
+
+
+def _as_stored(
+    store: StoreEntry, table: Table, rows: list[Columns]
+) -> Iterator[tuple[str, str, list[Columns]]]:
+    """Table, columns and rows to insert: here records and keys name their transaction too."""
+    if table.name == "state":
+        _check_key(store, max((row[0] for row in rows), key=len))
+    if table.name == "records":
+        named = [(*row, decode_record(row[2]).record.transaction) for row in rows]
+        yield "records", f"{table.columns}, txn", named
+    elif table.name != "keys":
+        yield table.name, table.columns, rows
+    if table.name == "transactions":
+        begun = table.columns.split(", ").index("begun_sequence")
+        keys = [(digest_of_key(row[1]), row[begun], row[0]) for row in rows]
+        yield "keys", "digest, begun_sequence, txn", keys
+
+
+def _check_key(store: StoreEntry, key: str) -> None:
+    if len(key) > (limit := PostgresServiceTables.key_length_max):
+        raise DefiniteError(
+            ErrorCode.TOO_LARGE,
+            f"{store.kind}: the state's key {key[:40]!r}... has {len(key)} characters, PostgreSQL "
+            f"takes {limit}: have the service store it under a shorter one first",
+        )
