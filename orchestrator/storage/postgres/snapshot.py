@@ -94,6 +94,10 @@ class PostgresSnapshot(PostgresSql, Snapshot):
                 raise user_error(self._url, error) from error
             raise
 
+    def export(self) -> tuple[DatabaseUrl, str]:
+        """Where, and by which name, another transaction finds this moment."""
+        return self._url, self.value("SELECT pg_export_snapshot()")
+
     def damaged(self, reason: str) -> DefiniteError:
         return damaged(f"{self._url.text} ({self._kind})", reason)
 

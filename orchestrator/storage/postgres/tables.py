@@ -132,12 +132,10 @@ class PostgresTables(Tables, PostgresSql):
     def commit(self) -> None:
         changes, self._changes, began_s = self._changes, None, time.perf_counter()
         assert changes is not None
-        for day in sorted(self._days_of(changes) - self._days):
-            self._maintain(partial(create_day, store=self._store, day=day))
         meta = [(name, msgspec.msgpack.encode(value)) for name, value in changes.meta]
         arguments = self._function.arguments(msgspec.structs.replace(changes, meta=meta))
         decisions = self._decisions + self._decisions_in(changes)
-        self.rows(self._function.call, [*self._claim(decisions), *arguments])
+        self._send_turn(sorted(self._days_of(changes) - self._days), decisions, arguments)
         self._turn, self._decisions = self._turn + 1, decisions
         self._meta.update(changes.meta)
         self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
@@ -186,6 +184,12 @@ class PostgresTables(Tables, PostgresSql):
 
     def _decisions_in(self, changes: Any) -> int:  # noqa: ARG002 - for the log
         return 0
+
+    def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
+        """Create these days, and make the next turn durable."""
+        for day in days:
+            self._maintain(partial(create_day, store=self._store, day=day))
+        self.rows(self._function.call, [*self._claim(decisions), *arguments])
 
     def _take_over(self, connection: Connection, run: str) -> None:
         """Claim the next number, whoever has the last one."""
