@@ -74,8 +74,9 @@ def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
         yield from _fields(list(chain.from_iterable(by_type[list])), depth - 1)
     if maps := by_type[dict]:
         names = list(dict.fromkeys(chain.from_iterable(maps)))
-        # The names may be data, such as quantities by SKU
-        yield from _fields(names, 0)
+        # Within a request, names that vary are data, such as quantities by SKU
+        if depth < _DEPTH_MAX and len(names) > min(_FIELDS_MAX, *map(len, maps)):
+            yield from _fields(names, 0)
         if len(names) > _FIELDS_MAX:
             yield from _fields([value for one in maps for value in one.values()], depth - 1)
         else:

@@ -206,7 +206,7 @@ class LogReader:
         return Position(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
 
     def resume(self, position: Position) -> Position:
-        """Where to go on reading: a failover may have lost records, and others have their numbers."""
+        """Where to go on reading: after a failover, new records have the numbers of lost ones."""
         cuts = [
             last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
         ]

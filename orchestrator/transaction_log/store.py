@@ -28,6 +28,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.storage.processes import boot_ms
 from raytx.orchestrator.storage.tables import (
     LogChanges,
+    LogMemory,
     LogTables,
     Owner,
     ShardProgress,
@@ -75,6 +76,8 @@ class LogStore:
         self.tables, self._run, self._retention_ms = tables, run, retention_ms
         # When the watermark rose last, or the log was opened.
         self._clock, self._risen_ms = clock, clock()
+        self._memory: LogMemory
+        self._last_record = self._watermark_ms = 0
         try:
             self._load()
         except BaseException:
@@ -310,8 +313,8 @@ class LogStore:
         """Read what is kept in memory."""
         self._memory = memory = self.tables.recover()
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
-        self._last_record: int = self.tables.meta("last_record")
-        self._watermark_ms: int = self.tables.meta("watermark_ms")
+        self._last_record = self.tables.meta("last_record")
+        self._watermark_ms = self.tables.meta("watermark_ms")
         self._index = TimeIndex()
         self._watermark_due_ms = 0
         self._exempt: list[str] = self._exempt_below(self._watermark_ms)

@@ -186,7 +186,7 @@ def with_frequent_checkpoints(store: Any) -> Any:
 
 
 def _database(store: Any) -> Any:
-    return getattr(store, "database", None) or store.tables.database
+    return store.tables.database
 
 
 def state_of(store: Any) -> State:

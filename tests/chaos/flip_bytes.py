@@ -28,6 +28,8 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raytx.orchestrator.storage.tables import StoreError
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.disk_story import State, Story, log_story, state_of, store_story
@@ -99,7 +101,7 @@ def judge(subject: Subject, path: str, damaged: bytes) -> str:
         store = subject.story.open(disk)
         state = state_of(store)
         store.close()
-    except (RaytxError, sqlite3.Error):
+    except (RaytxError, sqlite3.Error, StoreError):
         return "refused"
     except Exception as error:  # noqa: BLE001 - any other error is of the class "raw"
         print(f"raw: {subject.name}, {path}: {type(error).__name__}: {error}", file=sys.stderr)
@@ -115,7 +117,7 @@ def found(subject: Subject, disk: SimulatedDisk) -> bool:
     """Whether the log's verification, or the checksums of a service's store, show the damage."""
     try:
         return bool(subject.story.check(disk))
-    except (RaytxError, sqlite3.Error, ValueError):
+    except (RaytxError, sqlite3.Error, StoreError, ValueError):
         return True
 
 

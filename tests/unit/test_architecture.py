@@ -154,6 +154,17 @@ def wrong_imports(source: Source) -> list[str]:
     ]
 
 
+def stray_sqlite(source: Source) -> list[str]:
+    """Imports of sqlite3 outside of its engine."""
+    path, tree, _ = source
+    return [
+        f"{path} imports {name}"
+        for name in imported(tree)
+        if is_part_of(name, frozenset({"sqlite3", "_sqlite3"}))
+        and not path.is_relative_to("orchestrator/storage/sqlite")
+    ]
+
+
 def impurities(source: Source) -> list[str]:
     """Use of clock, randomness, files, network or processes in a module that must be pure."""
     path, tree, _ = source
@@ -225,6 +236,7 @@ class Findings:
     """What the rules find in the product, whose modules are parsed once for all of them."""
 
     wrong_imports: list[str] = field(default_factory=list)
+    stray_sqlite: list[str] = field(default_factory=list)
     impurities: list[str] = field(default_factory=list)
     ray_edges: list[str] = field(default_factory=list)
     function_sizes: list[tuple[str, int]] = field(default_factory=list)
@@ -237,6 +249,7 @@ def found() -> Findings:
     for source in sources():
         path = source[0]
         found.wrong_imports += wrong_imports(source)
+        found.stray_sqlite += stray_sqlite(source)
         found.function_sizes += function_sizes(source)
         found.nameless_modules += nameless_modules(source)
         if is_pure(path):
@@ -248,6 +261,16 @@ def found() -> Findings:
 
 def test_imports_point_one_way(found: Findings) -> None:
     assert found.wrong_imports == []
+
+
+def test_only_its_engine_imports_sqlite(found: Findings) -> None:
+    assert found.stray_sqlite == []
+
+
+@pytest.mark.parametrize("text", ["import sqlite3", "def f():\n    from sqlite3 import Error"])
+def test_an_import_of_sqlite_is_caught(text: str) -> None:
+    assert stray_sqlite(sample("orchestrator/storage/place.py", text))
+    assert not stray_sqlite(sample("orchestrator/storage/sqlite/tables.py", text))
 
 
 def test_the_core_is_pure(found: Findings) -> None:

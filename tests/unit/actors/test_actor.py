@@ -9,10 +9,9 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime import actor as host_module
-from raytx.actors.runtime.actor import ServiceActor, ServiceProcess, database_path
+from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.batch import run_batch
 from raytx.actors.runtime.call_thread import CallsOnSameLoop, CallThread
-from raytx.actors.runtime.store import Store
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
@@ -23,8 +22,11 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow, ParticipantSpec
+from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage import writer_thread as writer_module
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.telemetry.event_log import configure_logging
 
 P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
@@ -134,8 +136,8 @@ class Rig:
     def __init__(self, data_dir, **settings):
         self.data_dir, self.owner = data_dir, Owner()
         purse.gate, purse.asked = asyncio.Event(), 0
-        if not database_path(data_dir, "purse").exists():
-            purse.create(database_path(data_dir, "purse"))
+        if not DataDirectory(data_dir).service_path("purse").exists():
+            create_store(DataDirectory(data_dir).service_path("purse"), purse.name)
         spec = ParticipantSpec(
             "purse",
             f"{__name__}:app",
@@ -251,7 +253,7 @@ async def test_a_missing_database_is_never_made(rig_of, tmp_path):
     rig = rig_of()
     await rig.one(message(P))
     await rig.host.close()
-    database_path(tmp_path, "purse").unlink()
+    DataDirectory(tmp_path).service_path("purse").unlink()
     spec = ParticipantSpec(
         "purse", f"{__name__}:app", str(tmp_path), "test", "run", make_settings().pack()
     )
@@ -259,7 +261,7 @@ async def test_a_missing_database_is_never_made(rig_of, tmp_path):
     payload = encode(CommandBatch(1, "shard-0", "a", [message(P)]))
     (reply,) = msgspec.msgpack.decode(await again.exchange(payload), type=ReplyBatch).replies
     assert reply.code == "E_STORE_REFUSED"
-    assert not database_path(tmp_path, "purse").exists()
+    assert not DataDirectory(tmp_path).service_path("purse").exists()
     await again.close()
 
 
@@ -272,15 +274,15 @@ async def test_a_damaged_manifest_refuses(rig_of, tmp_path):
 
 
 async def test_a_failing_disk_is_waited_for(rig_of, monkeypatch):
-    failures = [sqlite3.OperationalError("database or disk is full")]
+    failures = [StoreFullError("database or disk is full")]
 
     def opening(*args, **more):
         if failures:
             raise failures.pop()
-        return Store(SqliteServiceTables(*args, **more))
+        return SqliteServiceTables(*args, **more)
 
     monkeypatch.setattr(host_module, "OPEN_RETRY_S", 0.01)
-    monkeypatch.setattr(host_module, "Store", opening)
+    monkeypatch.setattr(data_directory, "SqliteServiceTables", opening)
     assert (await rig_of().one(message(P))).status is Status.YES
     assert not failures
 
@@ -288,7 +290,7 @@ async def test_a_failing_disk_is_waited_for(rig_of, monkeypatch):
 async def test_damage_found_while_serving_refuses(rig_of, tmp_path):
     rig = rig_of()
     await rig.one(message(R))
-    with sqlite3.connect(database_path(tmp_path, "purse")) as connection:
+    with sqlite3.connect(DataDirectory(tmp_path).service_path("purse")) as connection:
         connection.execute("UPDATE ledger SET attempts = 77")
     connection.close()
     pending = asyncio.create_task(rig.exchange(message(R)))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.tables import StoreError
 
 P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
 NOW_MS = 1_000
@@ -33,7 +33,7 @@ class Done(BaseModel):
 
 
 RAISED = {
-    "disk": sqlite3.OperationalError("disk I/O error"),
+    "disk": StoreError("disk I/O error"),
     "damage": DefiniteError(ErrorCode.STORE_REFUSED, "a value is damaged"),
     "remote": IndefiniteError(ErrorCode.UNREACHABLE, "the carrier is away"),
     "bug": RuntimeError("boom"),
@@ -296,7 +296,7 @@ def test_an_epoch_alone_is_made_durable(rig: Rig) -> None:
 
 
 def test_a_raised_epoch_that_was_not_stored_is_raised_again(rig: Rig) -> None:
-    with pytest.raises(sqlite3.OperationalError):
+    with pytest.raises(StoreError):
         rig.run(work(P, "disk", epoch=3))
     rig.runner.reload_epochs()
     assert rig.store.epochs() == {}

@@ -22,7 +22,7 @@ from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import BuilderError, Context, Step, encode_plain
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 
 # as the libraries that are written in Rust raise it
 PanicException = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})
@@ -106,7 +106,7 @@ def work(number: int, kind: Kind, *, exits: str = "", at: str = "", operation: s
 )
 def test_a_handler_that_exits_fails_alone(tmp_path: Path, exits: str, at: str, kind: Kind) -> None:
     tools = Tools()
-    tools.create(tmp_path / "tools.sqlite")
+    create_store(tmp_path / "tools.sqlite", tools.name)
     store = Store(SqliteServiceTables(tmp_path / "tools.sqlite", "tools", "run"))
     runner = BatchRunner("tools", tools.bound, store)
     begins = Kind.PERFORM if kind is Kind.PERFORM else Kind.PREPARE

@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime import query_server, store
-from raytx.actors.runtime.actor import ServiceActor, database_path
+from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.service import Refused, Service, State
 from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.core.messages import (
@@ -34,6 +34,8 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.service_tables import create_store
 from unit.actors.test_actor import OneLoop, Owner, txn
 
 
@@ -102,7 +104,7 @@ Ask = Callable[..., Any]
 
 @pytest.fixture
 async def actor(tmp_path: Path) -> AsyncIterator[ServiceActor]:
-    app.services[0].create(database_path(tmp_path, "purse"))
+    create_store(DataDirectory(tmp_path).service_path("purse"), app.services[0].name)
     settings = make_settings().pack()
     spec = ParticipantSpec("purse", f"{__name__}:app", str(tmp_path), "test", "run", settings)
     made = ServiceActor(spec, Owner(), OneLoop())
@@ -235,7 +237,7 @@ async def test_a_query_reads_the_keys_in_order(
     monkeypatch.setattr(store, "KEYS_PAGE", 2)
     await pay(actor, Kind.PREPARE)
     names = ["", "ann", "ann\0", "ann\0b", "zoë", "\U0001f600"]
-    with sqlite3.connect(actor._store.path) as connection:
+    with sqlite3.connect(actor._store.tables.name) as connection:
         connection.executemany(
             "INSERT OR IGNORE INTO state VALUES (?, x'01', 0)", [(name,) for name in names]
         )

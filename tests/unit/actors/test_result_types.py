@@ -20,7 +20,7 @@ from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.values.codec import codec_of
 
 
@@ -103,7 +103,7 @@ def test_a_result_comes_back_with_its_types_and_is_told_as_plain_data(
         command = Command(make_id(5_000, 9, 1, 1), "make", kind, 1, 1, "make", request)
         return runner.run([Work(command, "shard")], Retention(), 1)[0].reply
 
-    Quotes().create(tmp_path / "quotes.sqlite")
+    create_store(tmp_path / "quotes.sqlite", Quotes().name)
     store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "run"))
     runner = BatchRunner("quotes", Quotes().bound, store)
     told = QUOTES[which][1]

@@ -430,7 +430,7 @@ def test_a_result_of_the_wrong_type_is_an_error(tmp_path):
             return {"left": 1}  # type: ignore[return-value]
 
     service = Sloppy()
-    service.create(tmp_path / "s.sqlite")
+    create_store(tmp_path / "s.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "s.sqlite", "vault", "run"))
     reply = (
         BatchRunner("vault", service.bound, store)

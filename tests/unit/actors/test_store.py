@@ -51,9 +51,9 @@ def store(path):
 def put(store, rows, values=None, epochs=None, retention=None):
     store.begin()
     rows = {(row.transaction, row.step): row for row in rows}
-    store.write(rows, store.load(rows), values or {}, epochs or {})
     if retention is not None:
         store.retain(retention)
+    store.write(rows, store.load(rows), values or {}, epochs or {})
     store.commit(rows, values or {})
 
 
@@ -107,7 +107,7 @@ def test_reopened_it_holds_the_same(path):
     assert rows[txn(1), "pay"].state is RowState.COMMITTED
     assert rows[txn(2), "pay"] == held(2)
     assert len(rows) == 2
-    assert (again.value("a"), again.value("b"), list(again.keys())) == (b"\x01", None, ["a"])
+    assert (again.value("a"), again.value("b"), list(again.sorted_keys())) == (b"\x01", None, ["a"])
     assert again.tables.database.restarts == 1
     again.close()
 
@@ -237,7 +237,7 @@ def test_damage_is_reported_whatever_it_does_to_the_services_checks(path, sql, t
             [
                 "the ledger row of",
                 "the state cannot be read to its end",
-                "its checks failed with DatabaseError",
+                "its checks failed with StoreError",
             ],
         ),
     ],
@@ -397,6 +397,7 @@ def test_purge_is_bounded_per_batch_and_comes_to_an_end(store):
     for _ in range(5):
         store.begin()
         store.retain(retention)
+        store.write({}, {}, {}, {})
         store.commit({}, {})
         (rows,) = store.tables.database.connection.execute("SELECT count(*) FROM ledger").fetchone()
         left.append(rows)
@@ -409,6 +410,7 @@ def purging(store, retention, batches=1):
     for _ in range(batches):
         store.begin()
         store.retain(retention)
+        store.write({}, {}, {}, {})
         store.commit({}, {})
     return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}
 

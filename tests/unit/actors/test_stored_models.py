@@ -48,7 +48,7 @@ from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.values.codec import encode_plain, stored_reader
 
@@ -253,7 +253,7 @@ def message(kind):
 @pytest.mark.parametrize("value", WHOLE, ids=lambda value: type(value).__name__)
 def test_a_result_reaches_commit_and_rollback_as_it_was(tmp_path, value, last, reopened):
     service = service_of(type(value), value)
-    service.create(tmp_path / "desk.sqlite")
+    create_store(tmp_path / "desk.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
     runner = BatchRunner("desk", service.bound, store)
     (vote,) = runner.run([message(Kind.PREPARE)], Retention(), 1)
@@ -380,7 +380,7 @@ LOST = [
 @pytest.mark.parametrize(("model", "value", "told"), LOST)
 def test_a_result_that_would_not_come_back_is_a_no(tmp_path, model, value, told):
     service = service_of(model, value)
-    service.create(tmp_path / "desk.sqlite")
+    create_store(tmp_path / "desk.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
     (vote,) = BatchRunner("desk", service.bound, store).run([message(Kind.PREPARE)], Retention(), 1)
     assert store.value("made") is None
@@ -563,7 +563,7 @@ def test_what_was_once_in_the_future_can_still_be_committed(tmp_path):
         steps=[Step(name="book", service="vans", request=dict, compensation="free")],
     )
     sent = saga.encode_input({"at": soon})
-    Vans().create(tmp_path / "vans.sqlite")
+    create_store(tmp_path / "vans.sqlite", Vans().name)
     store = Store(SqliteServiceTables(tmp_path / "vans.sqlite", "vans", "run"))
     assert run(Kind.PREPARE, sent).status is Status.YES
     while datetime.now(UTC) <= soon:

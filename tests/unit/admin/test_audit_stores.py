@@ -94,7 +94,7 @@ def test_a_correct_history_has_no_violation_after_a_purge(shop: Shop) -> None:
     assert (beside.examples, beside.totals["units_sold"]) == ([], before["units_sold"] + 1)
     for name, store in shop.stores.items():
         store.close()
-        shop.stores[name] = Store(SqliteServiceTables(store.path, name, "run"))
+        shop.stores[name] = Store(SqliteServiceTables(store.tables.database.path, name, "run"))
     assert audit(shop.path, app) == beside
 
 

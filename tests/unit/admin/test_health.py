@@ -13,7 +13,6 @@ from raytx.orchestrator.admin.health import (
     Observed,
     Severity,
     advise,
-    databases_without_reserve,
     describe_pause,
     is_healthy,
     unauthenticated_address,
@@ -223,11 +222,9 @@ def test_a_database_without_its_reserved_space_is_reported(tmp_path: Path) -> No
         path.parent.mkdir()
         path.touch()
         path.with_name(f"{path.name}.ballast").touch()
-    assert databases_without_reserve(directory, ["payment", "elsewhere"]) == []
+    assert directory.without_reserve(["payment", "elsewhere"]) == []
     directory.service_path("payment").with_name("payment.sqlite.ballast").unlink()
-    assert databases_without_reserve(directory, ["payment", "elsewhere"]) == [
-        "services/payment.sqlite"
-    ]
+    assert directory.without_reserve(["payment", "elsewhere"]) == ["services/payment.sqlite"]
 
 
 def test_a_pause_is_described_with_who_and_why() -> None:

@@ -11,9 +11,7 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.messages import SCHEMA_VERSION, Command, OutcomeMessage, SubmitRequest
 from raytx.orchestrator.core.records import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
@@ -24,33 +22,29 @@ if TYPE_CHECKING:
 START_MS = 1_700_000_000_000
 RETENTION_MS = 7 * 24 * 3_600_000
 ADDRESS = {"name": "A. Person", "street": "High Street 1", "city": "York", "country": "GB"}
+BOOKS = {
+    "stock": [{"sku": "85123A", "quantity": 100}],
+    "accounts": [{"account": "c-1", "amount_minor": 100_000}],
+}
 
 
 class Shop:
     """A deployment without actors: its parts call each other directly.
 
     Args:
-        path: the data directory.
+        path: the data directory, or a URL.
         app: the app to run.
         incarnation: of the shard; pass another one after a restart.
     """
 
     def __init__(self, path: Path, app: App = shop, incarnation: str = "shard-a") -> None:
         self.path, self.app, self._incarnation = path, app, incarnation
-        self.now_ms = START_MS
-        directory = DataDirectory(path)
-        directory.prepare()
-        directory.create_stores(app.by_service)
-        self.log = LogStore(
-            SqliteLogTables(directory.log_path, "run"),
-            "run",
-            RETENTION_MS,
-            clock=lambda: self.now_ms,
-        )
-        self.stores = {
-            name: Store(SqliteServiceTables(directory.service_path(name), name, "run"))
-            for name in app.by_service
-        }
+        self.now_ms, self.retention = START_MS, Retention()
+        place = place_at(path)
+        place.prepare()
+        place.create_stores(app.by_service)
+        self.log = LogStore(place.open_log("run"), "run", RETENTION_MS, clock=lambda: self.now_ms)
+        self.stores = {name: Store(place.open_service(name, "run")) for name in app.by_service}
         self.runners = {
             service.name: BatchRunner(service.name, service.bound, self.stores[service.name])  # type: ignore[attr-defined]
             for service in app.services
@@ -111,7 +105,7 @@ class Shop:
 
     def _call(self, service: str, commands: list[Command]) -> Effects:
         works = [Work(command, "shard-0") for command in commands]
-        outcomes = self.runners[service].run(works, Retention(), self.now_ms)
+        outcomes = self.runners[service].run(works, self.retention, self.now_ms)
         return self.core.receive(
             [one.reply for one in outcomes if one.reply is not None], self.now_ms
         )

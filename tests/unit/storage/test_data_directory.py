@@ -6,7 +6,6 @@ import stat
 import subprocess
 import sys
 import sysconfig
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -15,26 +14,11 @@ from raytx.orchestrator.core.settings import FaultSettings, Settings
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord, stopped
 from raytx.orchestrator.storage.processes import ProcessId, identify, this_process
-from raytx.orchestrator.storage.sqlite.database import create_database
-
-
-class Service:
-    def __init__(self, name):
-        self.name = name
-
-    def create(self, path):
-        return create_database(path, "CREATE TABLE t (a);", self.name)
-
-
-def create_log(path):
-    return create_database(path, "CREATE TABLE t (a);", "log")
-
-
-def services_of(*names):
-    return [Service(name) for name in names]
+from raytx.orchestrator.storage.sqlite.service_tables import create_store
 
 
 def record_of(**changes):
@@ -113,12 +97,9 @@ signal.pause()
 
 
 def test_databases_are_created_once(directory):
-    first = directory.create_databases(services_of("payment", "shipping"), create_log)
+    first = directory.create_stores(["payment", "shipping"])
     reported = []
-    assert (
-        directory.create_databases(services_of("payment", "shipping"), create_log, reported.append)
-        == first
-    )
+    assert directory.create_stores(["payment", "shipping"], reported.append) == first
     assert reported == []
     assert set(first.services) == {"payment", "shipping"}
     marker = directory.path / "created.json"
@@ -127,62 +108,49 @@ def test_databases_are_created_once(directory):
 
 
 def test_a_new_service_gets_its_database_later(directory):
-    first = directory.create_databases(services_of("payment"), create_log)
-    second = directory.create_databases(services_of("payment", "gifts"), create_log)
+    first = directory.create_stores(["payment"])
+    second = directory.create_stores(["payment", "gifts"])
     assert second.services["payment"] == first.services["payment"]
     assert directory.service_path("gifts").is_file()
-    assert set(directory.create_databases(services_of("gifts"), create_log).services) == {
-        "payment",
-        "gifts",
-    }
+    assert set(directory.create_stores(["gifts"]).services) == {"payment", "gifts"}
 
 
-def test_creation_is_resumed_where_it_was_cut(directory):
-    create = Service("payment").create
+def test_creation_is_resumed_where_it_was_cut(directory, monkeypatch):
+    def fail_at_shipping(path, service):
+        if service == "shipping":
+            raise OSError(28, "No space left on device")
+        return create_store(path, service)
 
-    def fail(path):
-        raise OSError(28, "No space left on device")
-
-    broken = [
-        SimpleNamespace(name="payment", create=create),
-        SimpleNamespace(name="shipping", create=fail),
-    ]
-    assert code_of(directory.create_databases, broken, create_log) == (
+    monkeypatch.setattr(data_directory, "create_store", fail_at_shipping)
+    assert code_of(directory.create_stores, ["payment", "shipping"]) == (
         "E_DATA_DIR",
         f"data directory {directory.path}: No space left on device",
     )
     assert directory.manifest() is None
-    before = create(directory.service_path("payment"))
-    assert (
-        directory.create_databases(services_of("payment", "shipping"), create_log).services[
-            "payment"
-        ]
-        == before
-    )
+    monkeypatch.undo()
+    before = create_store(directory.service_path("payment"), "payment")
+    assert directory.create_stores(["payment", "shipping"]).services["payment"] == before
 
 
 @pytest.mark.parametrize("lost", ["log", "payment"])
 def test_a_missing_database_is_never_created_again(directory, lost):
-    directory.create_databases(services_of("payment"), create_log)
+    directory.create_stores(["payment"])
     path = directory.log_path if lost == "log" else directory.service_path(lost)
     for each in path.parent.glob(f"{path.name}*"):
         each.unlink()
-    code, message = code_of(directory.create_databases, services_of("payment"), create_log)
+    code, message = code_of(directory.create_stores, ["payment"])
     assert code == "E_STORE_REFUSED"
     assert str(path) in message
     assert not path.exists()
 
 
 def test_another_database_in_its_place_is_refused(directory):
-    directory.create_databases(services_of("payment"), create_log)
+    directory.create_stores(["payment"])
     path = directory.service_path("payment")
     for each in path.parent.glob(f"{path.name}*"):
         each.unlink()
-    Service("payment").create(path)
-    assert (
-        code_of(directory.create_databases, services_of("payment"), create_log)[0]
-        == "E_STORE_REFUSED"
-    )
+    create_store(path, "payment")
+    assert code_of(directory.create_stores, ["payment"])[0] == "E_STORE_REFUSED"
 
 
 def test_the_record_is_private_and_survives(directory):

@@ -29,7 +29,6 @@ from raytx.orchestrator.storage.log_rows import (
     decode_record,
     encode_record,
     load_parked,
-    select_in,
 )
 from raytx.orchestrator.storage.owner_lock import HeldError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
@@ -41,6 +40,7 @@ from raytx.orchestrator.storage.sqlite.log_tables import (
     SqliteLogTables,
     create_log,
 )
+from raytx.orchestrator.storage.sqlite.tables import SqliteSql
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 
@@ -248,9 +248,9 @@ def moved(sequence: int, to: int, record: Any) -> str:
 
 def test_a_released_step_is_not_parked(log: Path) -> None:
     connection = sqlite3.connect(log)
-    assert {step: parked.code for step, parked in load_parked(connection, SECOND).items()} == {
-        "b": "E_Y"
-    }
+    assert {
+        step: parked.code for step, parked in load_parked(SqliteSql(connection), SECOND).items()
+    } == {"b": "E_Y"}
     connection.close()
 
 
@@ -259,7 +259,7 @@ def test_many_values_are_read_with_few_statements(log: Path) -> None:
     asked: list[str] = []
     connection.set_trace_callback(asked.append)
     values = [f"absent{n}" for n in range(600)] + [FIRST, SECOND]
-    found = list(select_in(connection, "SELECT txn FROM transactions WHERE txn IN", values))
+    found = SqliteSql(connection).rows_in("SELECT txn FROM transactions WHERE txn IN", values)
     assert (sorted(found), len(asked)) == ([(FIRST,), (SECOND,)], 2 + 5 + 10)
     connection.close()
 

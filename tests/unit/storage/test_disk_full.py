@@ -14,6 +14,7 @@ from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.records import CancelledKey, Ended
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.disk_full import REFILL_EVERY_MS, is_full
+from raytx.orchestrator.storage.tables import StoreError, StoreFullError
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from unit.actors.test_service import Vault
 from unit.storage.disk_bench import (
@@ -124,9 +125,9 @@ def test_when_the_reserved_space_is_used_up_too_the_append_fails_and_memory_is_r
         for txn in txns:
             shard.append(decided(txn, COMMIT, "x" * 5_000))
 
-    with pytest.raises(sqlite3.OperationalError) as caught:
+    with pytest.raises(StoreFullError) as caught:
         decide_all()
-    assert is_full(caught.value)
+    assert is_full(caught.value.__cause__)
     stored = shard.store.last_record - before
     assert 0 < stored < len(txns)
     disk.capacity = None
@@ -263,7 +264,7 @@ def test_the_batch_that_meets_the_full_disk_loses_nothing_of_what_it_raised() ->
         retention=retention,
     )
     assert found == [ACK, *[FULL] * 2_000]
-    service.disk.process_kill(service.store.path)
+    service.disk.process_kill(service.store.tables.database.path)
     service.open()
     assert service.store.epochs()[7] == 9
     assert service.store.retention == retention
@@ -280,16 +281,16 @@ def test_when_a_services_reserved_space_is_used_up_too_the_batch_fails() -> None
                 *(hold(tombstone, Kind.ROLLBACK) for tombstone in range(number, number + 500))
             )
 
-    with pytest.raises(sqlite3.OperationalError) as caught:
+    with pytest.raises(StoreFullError) as caught:
         bury_many()
-    assert is_full(caught.value)
+    assert is_full(caught.value.__cause__)
 
 
 def test_another_error_is_not_taken_for_a_full_disk() -> None:
     service = Service()
     service.disk.capacity = None
     service.disk.fail("sync", errno.EIO, path="-wal", applied=False)
-    with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
+    with pytest.raises(StoreError, match="disk I/O error"):
         service.run(hold(900))
     assert not is_full(sqlite3.OperationalError("x"))
     assert is_full(OSError(errno.EDQUOT, "quota"))

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.actor import ServiceActor, database_path
+from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.service import Call, Service, State
 from raytx.orchestrator.core.ids import make_id, partition_of_key
 from raytx.orchestrator.core.messages import (
@@ -45,7 +45,9 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.service_tables import create_store
 from raytx.orchestrator.telemetry import watchdog as watchdog_module
 from raytx.orchestrator.telemetry.watchdog import CHECKS, ProgressCounter, Watchdog
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
@@ -247,7 +249,7 @@ async def found_out(ends: Ends) -> tuple[str, int, str]:
 
 
 def participant(path) -> ServiceActor:
-    Slow().create(database_path(path, "slow"))
+    create_store(DataDirectory(path).service_path("slow"), Slow().name)
     return ServiceActor(
         ParticipantSpec("slow", f"{__name__}:app", str(path), "test", "run", SHORT.pack()), Owner()
     )

@@ -39,16 +39,17 @@ class Log:
         self.path, self.retention_ms = path, retention_ms
         # Every reading of the clock is a day later, so that the watermark may rise at once.
         self.clock: Callable[[], int] = itertools.count(0, DAY).__next__
-        self.store = LogStore(SqliteLogTables(path, "run"), "run", retention_ms, clock=self.clock)
+        self.store = LogStore(self.open_tables("run"), "run", retention_ms, clock=self.clock)
         self.sequence = 0
         self.counter = 0
         self.epoch = 0
 
+    def open_tables(self, run: str):
+        return SqliteLogTables(self.path, run)
+
     def reopen(self, run: str = "run") -> None:
         self.store.close()
-        self.store = LogStore(
-            SqliteLogTables(self.path, run), run, self.retention_ms, clock=self.clock
-        )
+        self.store = LogStore(self.open_tables(run), run, self.retention_ms, clock=self.clock)
 
     def take(
         self, incarnation: str = "first", shard: int = 0, run: str = "run", now_ms: int = NOW

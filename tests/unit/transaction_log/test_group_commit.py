@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -21,8 +22,9 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
+from raytx.orchestrator.storage.sqlite.tables import store_error
+from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
-from raytx.orchestrator.transaction_log import store as store_module
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.store import LogStore
 
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 
 class GatedStore:
     """Stands in for `LogStore`: every append waits until the test releases it."""
+
+    tables = SimpleNamespace(is_remote=False)
 
     def __init__(self) -> None:
         self.groups: list[list[int]] = []
@@ -61,10 +65,10 @@ def records(count: int) -> AppendRequest:
     return AppendRequest(1, 0, "first", 1, [EpochRecord(1, begun)] * count)
 
 
-def sqlite_error(code: int) -> sqlite3.OperationalError:
+def sqlite_error(code: int) -> StoreError:
     error = sqlite3.OperationalError("disk trouble")
     error.sqlite_errorcode = code
-    return error
+    return store_error(error)
 
 
 def full_store(path: Path) -> tuple[LogStore, AppendRequest]:
@@ -166,10 +170,10 @@ async def test_no_caller_is_answered_once_memory_cannot_be_read_again(
     store, append = full_store(tmp_path / "log.sqlite")
     writer, failures, failed = make(store)
 
-    def unreadable(_connection: sqlite3.Connection) -> None:
+    def unreadable() -> None:
         raise sqlite_error(code)
 
-    monkeypatch.setattr(store_module, "load_open", unreadable)
+    monkeypatch.setattr(store.tables, "recover", unreadable)
     future = writer.append(append)
     await asyncio.wait_for(failed.wait(), 10)
     assert not future.done()

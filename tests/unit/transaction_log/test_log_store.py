@@ -23,6 +23,7 @@ from raytx.orchestrator.storage.sqlite.log_tables import (
     SqliteLogTables,
     create_log,
 )
+from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 
@@ -233,7 +234,7 @@ def test_an_error_that_is_no_full_disk_is_not_tried_again(log: Log) -> None:
     log.take()
     connection = log.store.tables.database.connection
     connection.execute("PRAGMA query_only = 1")
-    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+    with pytest.raises(StoreError, match="readonly"):
         log.store.register_store("payment", "u1", 1)
     connection.execute("PRAGMA query_only = 0")
     assert log.store.register_store("payment", "u1", 1) == ""

@@ -30,7 +30,8 @@ from raytx.orchestrator.storage.sqlite.log_tables import (
     SqliteLogTables,
     create_log,
 )
-from raytx.orchestrator.storage.tables import LOG_KIND
+from raytx.orchestrator.storage.sqlite.tables import SqliteSql
+from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
 from raytx.orchestrator.transaction_log.queries import lookup
 from raytx.orchestrator.transaction_log.reader import (
     LogReader,
@@ -268,7 +269,7 @@ def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> N
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
         request = AppendRequest(1, 0, "first", 1, [EpochRecord(1, begun)])
         commit, store.tables.database.commit = store.tables.database.commit, _fails
-        with pytest.raises(sqlite3.OperationalError):
+        with pytest.raises(StoreError):
             store.append([request], NOW)
         store.tables.database.commit = commit
         store.append([request], NOW)
@@ -289,11 +290,13 @@ def test_buckets_that_have_every_term() -> None:
         index = TimeIndex()
         for term, number in (("a", 0), ("a", 1), ("a", 5), ("b", 0), ("b", 5), ("b", 6), ("a", 5)):
             index.add(term, oldest_id(number * 256))
-        index.flush(connection)
-        index.flush(connection)
+        connection.executemany("INSERT INTO facets VALUES (?, ?)", index.take_new())
+        assert index.take_new() == []
 
         def found(*terms: str, newest: str = "f", oldest: str = "0") -> list[int]:
-            return [int(one, 16) for one in buckets_with(connection, terms, newest, oldest)]
+            return [
+                int(one, 16) for one in buckets_with(SqliteSql(connection), terms, newest, oldest)
+            ]
 
         assert found("a") == [5, 1, 0]
         assert found("a", "b") == found("b", "a") == [5, 0]

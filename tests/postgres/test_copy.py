@@ -1,0 +1,101 @@
+"""`raytx copy` takes a deployment into PostgreSQL and back, whole or not at all."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+from typer.testing import CliRunner
+
+from raytx.actors.shop import app
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.admin.backup import back_up
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import WEBHOOKS
+from raytx.orchestrator.storage.postgres import loading
+from release.reading import contents, expected, unpack
+from release.test_formats import lost
+from unit.shop.shop_in_process import BOOKS, Shop, order
+
+
+def copy(source, target, *more):
+    done = CliRunner().invoke(cli, ["copy", str(source), str(target), "--json", *more])
+    return done.exit_code, done.stderr if done.exit_code else done.stdout
+
+
+@pytest.mark.parametrize("name", ["shop_finished", "shop_killed", "bank", "library", "hotel"])
+def test_data_of_earlier_releases_reads_the_same_there_and_back(name, tmp_path, postgres_url):
+    for source, target in [
+        (unpack(name, tmp_path), postgres_url),
+        (postgres_url, tmp_path / "back"),
+    ]:
+        code, text = copy(source, target)
+        assert code == 0, text
+        assert json.loads(text)["before"] == json.loads(text)["after"]
+        assert lost(expected(name)["found"], contents(target)) == []
+
+
+def test_open_transactions_and_keys_go_on_in_each_copy(tmp_path, postgres_url):
+    places, first = [tmp_path / "first", postgres_url, tmp_path / "back"], set()
+    for number, data in enumerate(places):
+        if number:
+            assert copy(places[number - 1], data, "--app", "raytx.actors.shop:app")[0] == 0
+        with closing(Shop(data, incarnation=f"shard-{number}")) as shop:
+            first.add(shop.submit("books", "open_books", BOOKS).transaction)
+            shop.submit(f"order-{number}", "place_order", order(number), until="shipping")
+        report = audit(data, app)
+        assert (report.ok, report.committed, report.open) == (True, number, 1)
+    assert len(first) == 1
+
+
+def test_webhooks_go_on_where_they_were(tmp_path, postgres_url):
+    source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
+    note = {"schema": 1, "log": source.manifest().log, "sequence": 7, "waiting": ["a"]}
+    source.write_note(WEBHOOKS, note)
+    assert copy(source.data, target.data)[0] == 0
+    assert target.read_note(WEBHOOKS) == note | {"log": target.manifest().log, "history": 0}
+
+
+def test_nothing_is_copied_over_a_deployment_or_from_one_in_use(tmp_path, postgres_url):
+    source = unpack("bank", tmp_path)
+    lock = place_at(source).lock()
+    assert "E_DATA_DIR_IN_USE" in copy(source, postgres_url)[1]
+    lock.release()
+    assert "no deployment ever ran" in copy(postgres_url, tmp_path / "new")[1]
+    assert "not empty" in copy(source, tmp_path)[1]
+    place_at(postgres_url).create_stores([])
+    assert "has a deployment already" in copy(source, postgres_url)[1]
+
+
+def test_damaged_data_is_not_copied(tmp_path, postgres_url):
+    source = unpack("bank", tmp_path)
+    with closing(sqlite3.connect(source / "log" / "log.sqlite")) as log, log:
+        log.execute("UPDATE records SET crc = 1 WHERE sequence = 2")
+    assert "record 2 is damaged" in copy(source, postgres_url)[1]
+    assert not place_at(postgres_url).exists()
+
+
+def test_a_copy_that_differs_is_removed(tmp_path, postgres_url, monkeypatch):
+    source, whole = unpack("bank", tmp_path), loading.chunks_of
+    with monkeypatch.context() as broken:
+        broken.setattr(
+            loading, "chunks_of", lambda *of: (one for one in whole(*of) if one[0].name != "epochs")
+        )
+        assert "differs from the original" in copy(source, postgres_url)[1]
+    assert not place_at(postgres_url).exists()
+    assert copy(source, postgres_url)[0] == 0
+
+
+def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
+    with closing(Shop(postgres_url)) as shop:
+        shop.submit("books", "open_books", BOOKS)
+
+        def one_more(*_):
+            shop.submit(f"order-{len(shop.outcomes)}", "place_order", order(len(shop.outcomes), 1))
+
+        one_more()
+        back_up(place_at(postgres_url), tmp_path / "backup", one_more)
+    report = audit(tmp_path / "backup", app)
+    assert (report.ok, report.committed) == (True, 1)
+    assert audit(postgres_url, app).committed == 6

@@ -1,0 +1,155 @@
+"""Old transactions go with their day's partitions; what has to stay, stays."""
+
+from collections import Counter
+from contextlib import closing
+
+import pytest
+
+from raytx.actors.runtime.store import Retention
+from raytx.actors.shop import app
+from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, Resolved
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.reader import LogReader
+from unit.shop.shop_in_process import BOOKS, Shop, order
+from unit.transaction_log.log_bench import DAY, NOW, Log, begun, statuses
+
+_TABLES = "SELECT count(*) FROM pg_tables WHERE schemaname = current_schema()"
+
+
+class PostgresLog(Log):
+    def open_tables(self, run):
+        return self.path.open_log(run)
+
+    def decided(self, key):
+        txn = self.begin(key)
+        self.append(Decided(txn, Decision.COMMIT, NOW))
+        return txn
+
+    def purge(self, now_ms):
+        """The first call raises the watermark."""
+        self.store.purge(now_ms, 5)
+        while self.store.purge(now_ms, 5):
+            pass
+
+    def keys(self):
+        with closing(LogReader(self.path.read_log())) as reader:
+            assert reader.verify() == []
+            return {one.key for one in reader.find(TransactionQuery(saga="order"))}
+
+
+@pytest.fixture
+def log(postgres_url):
+    place = place_at(postgres_url)
+    place.create_stores([])
+    made = PostgresLog(place, retention_ms=DAY)
+    made.take()
+    yield made
+    made.store.close()
+
+
+def test_nothing_grows_over_the_days(postgres_url):
+    tables = []
+    with closing(Shop(postgres_url)) as shop, borrowed(place_at(postgres_url).url) as sql:
+        shop.submit("books", "open_books", BOOKS)
+        for day in range(12):
+            shop.now_ms += DAY
+            for _ in range(3):
+                shop.log.purge(shop.now_ms, 5)
+            shop.retention = Retention(shop.log.watermark_ms)
+            shop.submit(f"order-{day}", "place_order", order(day, 1))
+            tables.append(sql.value(_TABLES))
+    report = audit(postgres_url, app)
+    assert report.ok, report.examples
+    assert report.totals["units_sold"] == 12
+    assert 7 <= report.committed <= 9
+    assert len(set(tables[8:])) == 1, tables
+
+
+def test_parked_unsettled_and_late_transactions_outlive_their_day(log):
+    ended, parked, unsettled, late = map(log.decided, ["ended", "parked", "unsettled", "late"])
+    log.append(*(Parked(txn, "pay", "E_X", "", NOW) for txn in (ended, parked, unsettled, late)))
+    log.append(
+        Resolved(unsettled, "pay", Decision.COMMIT, "ann", "by hand", NOW),
+        Ended(unsettled, NOW),
+        Ended(ended, NOW),
+    )
+    for day in (1, 2, 3):
+        if day == 2:
+            log.append(Ended(late, NOW + 2 * DAY), now_ms=NOW + 2 * DAY)
+        log.purge(NOW + day * DAY)
+    assert log.keys() == {"parked", "unsettled", "late"}
+    log.reopen()
+    assert [one.begun.key for one in log.take("first").open] == ["parked", "unsettled"]
+    log.sequence = 100
+    assert statuses(log.append(begun(log.id(), "parked"))) == ["BOUND"]
+    log.append(
+        Ended(parked, NOW + 3 * DAY), Parked(unsettled, "pay", "", "", NOW), now_ms=NOW + 3 * DAY
+    )
+    for day in (4, 5):
+        log.purge(NOW + day * DAY)
+    assert log.keys() == set()
+    # A shard whose clock is behind has its day created again
+    log.begin("ended")
+    assert log.keys() == {"ended"}
+
+
+def test_a_reader_keeps_its_day_and_holds_up_no_turn(log):
+    log.append(Ended(log.decided("old"), NOW))
+    with closing(LogReader(log.path.read_log())) as reader:
+        for day in (1, 2):
+            log.purge(NOW + day * DAY)
+        log.begin("new", NOW + 2 * DAY)
+        assert [one.key for one in reader.iterate()] == ["old"]
+    assert log.keys() == {"old", "new"}
+    log.purge(NOW + 2 * DAY)
+    assert log.keys() == {"new"}
+
+
+def test_a_ledger_keeps_open_and_exempt_rows(postgres_url):
+    with closing(Shop(postgres_url)) as shop:
+        shop.submit("books", "open_books", BOOKS)
+        exempt = shop.submit("exempt", "place_order", order(1)).transaction
+        shop.submit("open", "place_order", order(2), until="shipping")
+        shop.runners["inventory"].run([], Retention(shop.now_ms + 2 * DAY, frozenset({exempt})), 0)
+    with closing(
+        app.by_service["inventory"].reader(place_at(postgres_url).read_service("inventory"))
+    ) as ledger:
+        assert [(row.transaction == exempt, row.state) for row in ledger.rows()] == [
+            (True, "COMMITTED"),
+            (False, "PREPARED"),
+        ]
+        assert ledger.purged()
+
+
+def test_plans_of_an_empty_day_do_not_read_it_when_it_is_full(log):
+    tables = log.store.tables
+
+    def orders(name, count):
+        ids = [log.id() for _ in range(count)]
+        log.append(*(begun(txn, f"{name}-{txn}") for txn in ids))
+        log.append(*(Decided(txn, Decision.COMMIT, NOW) for txn in ids))
+        log.append(*(Ended(txn, NOW) for txn in ids), begun(log.id(), f"{name}-{ids[0]}"))
+
+    def rows_read():
+        return Counter(
+            dict(
+                tables.rows(
+                    "SELECT relname::text, pg_stat_get_xact_tuples_returned(oid) FROM pg_class "
+                    "WHERE relnamespace = current_schema()::regnamespace"
+                )
+            )
+        )
+
+    orders("first", 1)
+    tables.rows("VACUUM ANALYZE transactions, records, keys")
+    for _ in range(7):
+        orders("planned", 1)
+    orders("many", 2_000)
+    tables.rows("BEGIN")
+    before = rows_read()
+    orders("last", 2)
+    read = rows_read() - before
+    assert 0 < read.total() < 200, read

@@ -1,0 +1,114 @@
+"""What `--data` may name, and that no password leaves the environment."""
+
+import os
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from typer.testing import CliRunner
+
+from postgres.test_days import PostgresLog
+from raytx import DefiniteError
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.histories import enter_history
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.transaction_log.reader import LogReader, Position
+
+
+@pytest.fixture(autouse=True)
+def _environment():
+    with patch.dict(os.environ):
+        yield
+
+
+@pytest.mark.parametrize(
+    ("given", "shown", "password"),
+    [
+        ("postgresql://ann:s3cret@db/shop", "postgresql://ann@db/shop", "s3cret"),
+        ("postgres://ann:s3%2Fc@ret@a:1,[::1]:2/x\n", "postgresql://ann@a:1,[::1]:2/x", "s3/c@ret"),
+        ("postgresql+psycopg://db?password=s3&schema=b", "postgresql://db?schema=b", "s3"),
+        ("postgresql://?service=shop&schema=raytx", "postgresql://?service=shop", None),
+    ],
+)
+def test_a_password_stays_in_the_environment(given, shown, password):
+    place = place_at(given)
+    assert place.data == shown
+    for again in (place_at(place.data), place_at(place.path)):
+        assert (again.data, again.url.secrets().get("password")) == (shown, password)
+    assert [one.read_text() for one in place.path.iterdir()] == [f"{shown}\n"]
+
+
+def test_another_node_has_the_password_from_its_own_environment():
+    os.environ["RAYTX_DATA"] = "postgresql://ann:s3cret@db/shop"
+    assert place_at("postgresql://ann@db/shop").url.secrets() == {"password": "s3cret"}
+    assert place_at("postgresql://ann@other/shop").url.secrets() == {}
+
+
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        ("postgresql://ann:s3c/ret@db/shop", "%2F"),
+        ("postgresql://ann:s3c?ret@db/shop", "%3F"),
+        (Path("postgresql://ann:s3cret@db/shop"), "not as a Path"),
+        ("postgresql://ann:s3cret@db/shop?schema=public", "for raytx alone"),
+        ('postgresql://db/shop?schema=a"b', "small letters"),
+    ],
+)
+def test_a_wrong_url_is_refused_without_showing_it(given, advice):
+    with pytest.raises(DefiniteError, match=advice) as caught:
+        place_at(given)
+    assert "s3c" not in str(caught.value)
+
+
+def test_a_password_is_refused_on_the_command_line(tmp_path):
+    url = f"postgresql://ann:s3cret@/shop?host={tmp_path}"
+    typed = CliRunner().invoke(cli, ["list", "--data", url])
+    assert "RAYTX_DATA" in typed.output
+    unreachable = CliRunner().invoke(cli, ["list"], env={"RAYTX_DATA": url})
+    assert "E_UNREACHABLE" in unreachable.output
+    assert "s3cret" not in typed.output + unreachable.output
+
+
+def test_a_schema_with_other_tables_is_refused(postgres_url):
+    place = place_at(postgres_url)
+    with borrowed(place.url) as sql:
+        sql.script(f"CREATE SCHEMA {place.url.schema}; CREATE TABLE theirs ()")
+    with pytest.raises(DefiniteError, match="has other tables"):
+        place.create_stores(["stock"])
+
+
+def test_a_role_needs_nothing_but_its_schema(postgres_url):
+    url = place_at(postgres_url).url
+    place = place_at(postgres_url.replace("postgres@", f"{url.schema}@"))
+    with borrowed(url) as sql:
+        sql.script(f"CREATE ROLE {url.schema} LOGIN")
+        with pytest.raises(DefiniteError, match="administrator") as caught:
+            place.create_stores(["stock"])
+        sql.script(caught.value.message.partition(" run ")[2])
+    first = place.create_stores(["stock"])
+    assert place.create_stores(["Stock"]).services.items() > first.services.items()
+    with closing(place.open_service("stock", "run")) as tables:
+        tables.confirm()
+        assert tables.size_bytes > 0
+
+
+def test_a_follower_goes_back_to_where_the_log_was_cut(postgres_url):
+    place = place_at(postgres_url)
+    place.create_stores([])
+    log = PostgresLog(place)
+    log.take()
+    log.begin("kept")
+    with borrowed(place.url) as sql:
+        history = enter_history(sql, ended=0)
+    log.reopen()
+    log.take()
+    log.sequence = 1
+    for key in "abcd":
+        log.begin(key)
+    log.store.close()
+    with closing(LogReader(place.read_log())) as reader:
+        # It had read two more records, whose numbers others have now
+        assert reader.resume(Position(0, 3)) == (history, 1)
+        assert reader.resume(Position(history, 3)) == (history, 3)

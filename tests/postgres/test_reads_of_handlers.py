@@ -1,0 +1,66 @@
+"""What the handlers of a batch read costs a few round trips, not one for each key."""
+
+from contextlib import closing
+
+import pytest
+
+from raytx.actors.runtime.key_guesser import GUESSES_MAX, KeyGuesser
+from raytx.actors.runtime.state import BatchState, OperationState
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.values.codec import encode_plain
+
+
+@pytest.fixture
+def store(postgres_url):
+    place = place_at(postgres_url)
+    place.create_stores(["stock"])
+    with closing(Store(place.open_service("stock", "run"))) as opened:
+        yield opened
+
+
+def write(store, values):
+    store.begin()
+    store.write({}, {}, values, {})
+    store.tables.commit()
+
+
+@pytest.mark.parametrize(
+    ("requests", "missed", "guessed"),
+    [
+        ([{"id": "o-1", "n": 1}, {"id": "o-2", "n": 5}], "order/o-1", {"order/o-1", "order/o-2"}),
+        ([{"lines": [["A", 1], ["B/2", 2]]}], "sku:B/2:stock", {"sku:A:stock", "sku:B/2:stock"}),
+        ([{"lines": [{"sku": "A"}]}, {"lines": [{"sku": "é"}]}], "A", {"A", "é"}),
+        ([{"room": 12}, {"room": 7}], "room12", {"room12", "room7"}),
+        ([{"units": {"A": 1}}, {"units": {"B": 1}}], "sku/A", {"sku/A", "sku/B"}),
+        ([{"id": "a"}], "total", set()),
+    ],
+)
+def test_keys_are_guessed_by_the_field_that_one_of_them_has(requests, missed, guessed):
+    assert set(KeyGuesser([*map(encode_plain, requests), b"", b"\xc1"]).like(missed)) == guessed
+
+
+def test_wrong_guesses_end():
+    guesser = KeyGuesser([encode_plain({"hotel": "grand"})])
+    assert sum(bool(guesser.like(f"grand/{night}")) for night in range(100)) == GUESSES_MAX
+
+
+def test_a_batch_reads_its_values_with_one_query(store, monkeypatch):
+    write(store, {f"sku/{n}": bytes([n]) for n in range(0, 100, 2)})
+    queries, values = [], store.tables.values
+    monkeypatch.setattr(store.tables, "values", lambda keys: queries.append(keys) or values(keys))
+    store.expect(encode_plain({"sku": str(n)}) for n in range(100))
+    assert [store.value(f"sku/{n}") for n in range(100)] == [
+        None if n % 2 else bytes([n]) for n in range(100)
+    ]
+    assert len(queries) == 1
+
+
+def test_the_longest_key_is_stored_and_a_longer_one_refused_at_its_assignment(store):
+    limit = store.tables.key_length_max
+    state = OperationState(BatchState(store.value, store.sorted_keys, limit))
+    longest = "".join(chr(0x10000 + n * 1_237) for n in range(limit))
+    write(store, {longest: b"\1"})
+    assert state[longest] == 1
+    with pytest.raises(ValueError, match="601 characters, this database takes 600"):
+        state[longest + "x"] = 1
