@@ -99,6 +99,8 @@ class PostgresTables(Tables, PostgresSql):
         self._owner = secrets.randbits(63)
         # The last turn that is confirmed, and the decisions up to it
         self._turn = self._decisions = 0
+        # Rows written since the newest day began, and how many they were at the last planning
+        self._written = self._planned = 0
         self._changes: LogChanges | ServiceChanges | None = None
         # When the present call began, and why it failed last
         self._call_s, self._problem = 0.0, ""
@@ -132,6 +134,7 @@ class PostgresTables(Tables, PostgresSql):
     def commit(self) -> None:
         changes, self._changes, began_s = self._changes, None, time.perf_counter()
         assert changes is not None
+        self._plan_again(changes)
         meta = [(name, msgspec.msgpack.encode(value)) for name, value in changes.meta]
         arguments = self._function.arguments(msgspec.structs.replace(changes, meta=meta))
         decisions = self._decisions + self._decisions_in(changes)
@@ -225,6 +228,13 @@ class PostgresTables(Tables, PostgresSql):
         self._meta = read_meta(connection, self._store)
         days = connection.rows("SELECT day FROM days WHERE store = ?", [self._store.number])
         self._days: set[int] = {day for (day,) in days}
+
+    def _plan_again(self, changes: LogChanges | ServiceChanges) -> None:
+        """Drop the plans when the tables may have doubled: one for a few rows reads them all."""
+        if self._written > 2 * self._planned:
+            self._planned = self._written
+            self.rows("DISCARD PLANS")
+        self._written += sum(map(len, msgspec.structs.astuple(changes)))
 
     def _claim(self, decisions: int) -> list[int]:
         """The arguments of `claim` for the next turn."""
