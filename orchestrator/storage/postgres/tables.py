@@ -134,14 +134,17 @@ class PostgresTables(Tables, PostgresSql):
     def commit(self) -> None:
         changes, self._changes, began_s = self._changes, None, time.perf_counter()
         assert changes is not None
-        self._plan_again(changes)
         meta = [(name, msgspec.msgpack.encode(value)) for name, value in changes.meta]
         arguments = self._function.arguments(msgspec.structs.replace(changes, meta=meta))
         decisions = self._decisions + self._decisions_in(changes)
-        self._send_turn(sorted(self._days_of(changes) - self._days), decisions, arguments)
+        new_days = sorted(self._days_of(changes) - self._days)
+        if new_days:
+            self._written = self._planned = 0
+        self._send_turn(new_days, decisions, arguments)
         self._turn, self._decisions = self._turn + 1, decisions
         self._meta.update(changes.meta)
         self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
+        self._plan_again(changes)
 
     def rollback(self) -> None:
         self._changes = None
@@ -231,10 +234,10 @@ class PostgresTables(Tables, PostgresSql):
 
     def _plan_again(self, changes: LogChanges | ServiceChanges) -> None:
         """Drop the plans when the tables may have doubled: one for a few rows reads them all."""
+        self._written += sum(map(len, msgspec.structs.astuple(changes)))
         if self._written > 2 * self._planned:
             self._planned = self._written
             self.rows("DISCARD PLANS")
-        self._written += sum(map(len, msgspec.structs.astuple(changes)))
 
     def _claim(self, decisions: int) -> list[int]:
         """The arguments of `claim` for the next turn."""
