@@ -7,17 +7,22 @@ import pwd
 import shutil
 import subprocess
 import tempfile
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Self
 
 import psutil
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 # The database's superuser
 USER = "postgres"
 PORT = 5432
 START_S_MAX = 120
+POLL_S = 0.01
 
 
 class PostgresServer:
@@ -25,6 +30,7 @@ class PostgresServer:
 
     Args:
         scratch: parent of its temporary directory; "" for the system's.
+        empty: whether it has no data and does not run until `copy` or `follow`.
         settings: those of the server that differ from its defaults.
 
     Attributes:
@@ -35,7 +41,7 @@ class PostgresServer:
         DefiniteError: E_CONFIG, PostgreSQL is not installed, or one of its programs failed.
     """
 
-    def __init__(self, scratch: str = "", **settings: str) -> None:
+    def __init__(self, scratch: str = "", *, empty: bool = False, **settings: str) -> None:
         programs = find_programs()
         if programs is None:
             raise DefiniteError(
@@ -43,7 +49,8 @@ class PostgresServer:
                 "no PostgreSQL server is installed: install the package postgresql, or put its "
                 "initdb on the PATH",
             )
-        self._programs = programs
+        self._programs, self._empty = programs, empty
+        self._held: list[psutil.Process] = []
         self.directory = Path(tempfile.mkdtemp(prefix="raytx-pg-", dir=scratch or None))
         self.url = f"postgresql://{USER}@/{USER}?host={self.directory}"
         self._data = self.directory / "data"
@@ -61,10 +68,11 @@ class PostgresServer:
             self._account = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
 
     def __enter__(self) -> Self:
+        if self._empty:
+            return self
         try:
             self._run("initdb", "-U", USER, "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync")
-            with (self._data / "postgresql.conf").open("a") as file:
-                file.writelines(f"{name} = '{value}'\n" for name, value in self._settings.items())
+            self._configure()
             self.start()
         except BaseException:
             self.__exit__()
@@ -83,13 +91,67 @@ class PostgresServer:
 
     def stop(self) -> None:
         """End it without a checkpoint, as a crash does."""
-        if (self._data / "postmaster.pid").exists():
-            self._run("pg_ctl", "-m", "immediate", "-w", "stop")
+        running = self._data / "postmaster.pid"
+        if running.exists():
+            self._run("pg_ctl", "-m", "immediate", "-W", "stop")
+            while self._held:
+                with suppress(psutil.NoSuchProcess):
+                    self._held.pop().kill()
+            _wait(lambda: not running.exists(), "stop")
+
+    def copy(self, primary: PostgresServer, *options: str) -> None:
+        """Stop it, and replace its data with a base backup of another server."""
+        self.stop()
+        shutil.rmtree(self._data, ignore_errors=True)
+        self._run(
+            "pg_basebackup", "-d", primary.url, "-c", "fast", "--no-sync", "--no-manifest", *options
+        )
+        self._configure()
+
+    def follow(self, primary: PostgresServer, *, synchronous: bool) -> None:
+        """Make it the standby of a server that has none, and wait until it streams."""
+        self.copy(primary, "--write-recovery-conf")
+        self.start()
+        primary.wait_for("SELECT bool_and(state = 'streaming') FROM pg_stat_replication")
+        if synchronous:
+            primary.sql("ALTER SYSTEM SET synchronous_standby_names = '*'")
+            primary.sql("SELECT pg_reload_conf()")
+            primary.wait_for("SELECT bool_or(sync_state = 'sync') FROM pg_stat_replication")
+
+    def catch_up(self, primary: PostgresServer) -> None:
+        """Wait until this standby has all that its primary has committed so far."""
+        position = primary.sql("SELECT pg_current_wal_flush_lsn()::text")
+        self.wait_for(f"SELECT pg_last_wal_replay_lsn() >= '{position}'")
+
+    def hold_replication(self) -> None:
+        """Send the standby nothing more, until this server stops."""
+        self._held.append(psutil.Process(self.sql("SELECT pid FROM pg_stat_replication")))
+        self._held[-1].suspend()
+
+    def promote(self) -> None:
+        """Make this standby a primary."""
+        self._run("pg_ctl", "-t", START_S_MAX, "-w", "promote")
+
+    def sql(self, statement: str) -> Any:
+        """Run a statement as the superuser; returns its first value, if it has one."""
+        from raytx.orchestrator.storage.postgres.connection import Connection  # noqa: PLC0415 - psycopg is an extra
+
+        url = DatabaseUrl(self.url, self.url, "public")
+        with closing(Connection(url, "test", target_session_attrs="any")) as connection:
+            return connection.value(statement)
+
+    def wait_for(self, query: str) -> None:
+        """Wait until a query answers true."""
+        _wait(lambda: self.sql(query), f"answer true to {query}")
 
     def cpu_s(self) -> float:
         """Return the CPU time of the server and all its processes so far, in seconds."""
         server = psutil.Process(int((self._data / "postmaster.pid").read_text().split()[0]))
         return sum(_cpu_s(process) for process in [server, *server.children()])
+
+    def _configure(self) -> None:
+        with (self._data / "postgresql.conf").open("a") as file:
+            file.writelines(f"{name} = '{value}'\n" for name, value in self._settings.items())
 
     def _run(self, program: str, *arguments: object) -> None:
         done = subprocess.run(  # noqa: S603 - PostgreSQL's own programs
@@ -105,6 +167,11 @@ class PostgresServer:
             raise DefiniteError(ErrorCode.CONFIG, f"{program} failed: {done.stderr.strip()}")
 
 
+def url_of_all(*servers: PostgresServer) -> str:
+    """Return the URL of whichever of these servers is the primary."""
+    return ",".join([servers[0].url, *(str(one.directory) for one in servers[1:])])
+
+
 def find_programs() -> Path | None:
     """Return the directory of the server's programs: on the PATH, or Debian's newest; else None."""
     if named := shutil.which("initdb"):
@@ -113,6 +180,14 @@ def find_programs() -> Path | None:
     return max(
         (path.parent for path in found), key=lambda path: float(path.parts[-2]), default=None
     )
+
+
+def _wait(is_done: Callable[[], object], what: str) -> None:
+    end_s = time.monotonic() + START_S_MAX
+    while not is_done():
+        if time.monotonic() > end_s:
+            raise DefiniteError(ErrorCode.CONFIG, f"PostgreSQL did not {what}")
+        time.sleep(POLL_S)
 
 
 def _cpu_s(process: psutil.Process) -> float:

@@ -13,6 +13,7 @@ A plain restart begins a history too: nothing tells it from a restored snapshot 
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Final
 
 import psycopg
@@ -27,21 +28,30 @@ if TYPE_CHECKING:
     from raytx.orchestrator.storage.postgres.schema import StoreEntry
 
 _TABLES: Final = "'histories'::regclass::oid"
-_ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {_TABLES}"
+# The server process and the tables that answer
+ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {_TABLES}"
 # A restart keeps it; a promotion and a restored dump change it
 _LINEAGE: Final = (
     "(SELECT system_identifier FROM pg_control_system()) || '/' || "
     f"left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || {_TABLES}"
 )
-_NEWEST: Final = f"SELECT floor, origin = {_ORIGIN} FROM histories ORDER BY floor DESC LIMIT 1"
-# Epochs that were lost are unknown. They rose by less than one a second, but for short bursts.
-_FLOOR: Final = """
-SELECT greatest(max(floor), (SELECT max(epoch) FROM partitions), extract(epoch FROM max(began)))
-    ::bigint + 64 + greatest(extract(epoch FROM now() - max(began)), 0)::bigint
+# NULL until a history has begun with them
+PRESENT: Final = f"(SELECT max(floor) FROM histories WHERE origin = {ORIGIN})"
+# Epochs that were lost are unknown. They rise by less than one a second, so the clock is above
+# them; the margin is for bursts, and for a clock that is behind.
+_MARGIN: Final = 64
+_FLOOR: Final = f"""
+SELECT greatest(greatest(max(floor), (SELECT max(epoch) FROM partitions), ?) + {_MARGIN},
+    extract(epoch FROM clock_timestamp())::bigint)
 FROM histories"""
+_TABLE_IDS: Final = (
+    "SELECT relname::text, oid::bigint FROM pg_class WHERE relkind IN ('r', 'p') "
+    "AND relnamespace = quote_ident(current_schema())::regnamespace AND NOT relispartition"
+)
 _ALL: Final = f"FROM generate_series(0, {PARTITIONS - 1}) p ON CONFLICT (partition) DO UPDATE SET"
 _LOSSES: Final = """
-SELECT (extract(epoch FROM h.began) * 1000)::bigint, (extract(epoch FROM max(l.at)) * 1000)::bigint,
+SELECT (extract(epoch FROM h.began) * 1000)::bigint,
+    floor(extract(epoch FROM max(l.at)) * 1000)::bigint,
     COALESCE(sum(lost_turns), 0)::bigint, COALESCE(sum(lost_decisions), 0)::bigint,
     bool_or(lost_turns IS NOT NULL AND store = 0)
 FROM (SELECT *, lineage <> lag(lineage) OVER (ORDER BY floor) AS replaced FROM histories) h
@@ -51,29 +61,47 @@ HAVING sum(lost_turns) > 0 OR h.replaced AND bool_or(lost_turns IS NULL AND stor
 ORDER BY h.floor"""
 
 
-def enter_history(connection: Connection, ended: int = -1) -> int:
+def enter_history(connection: Connection, ended: int = -_MARGIN) -> int:
     """Return the present history, by its floor; a new one begins if the server is another one.
 
     Args:
         connection: to the primary.
-        ended: a history in which turns are missing, whichever server answers.
+        ended: a history that is over, and that the database may have lost: the floor is above it.
     """
-    for floor, same_origin in connection.rows(_NEWEST):
-        if same_origin and floor != ended:
-            return int(floor)
+    present = f"SELECT floor FROM histories WHERE floor = {PRESENT} AND floor >= {ended + _MARGIN}"
+    if (floor := connection.value(present)) is not None:
+        return int(floor)
     with connection.driver.transaction():
         # Waits for turns that are under way, and for another owner who begins the history
         connection.script("LOCK TABLE turns IN EXCLUSIVE MODE")
-        newest = connection.rows(_NEWEST)
-        if newest and newest[0][1] and newest[0][0] != ended:
-            return int(newest[0][0])
-        floor = connection.value(_FLOOR) if newest else 0
+        if (floor := connection.value(present)) is not None:
+            return int(floor)
+        is_first = ended < 0 and not connection.value("SELECT count(*) FROM histories")
+        floor = 0 if is_first else connection.value(_FLOOR, [ended])
         connection.rows(
-            f"INSERT INTO histories VALUES (?, {_ORIGIN}, ?)", [floor, _lineage(connection)]
+            f"INSERT INTO histories VALUES (?, {ORIGIN}, ?)", [floor, _lineage(connection)]
         )
-        if newest:
+        if not is_first:
             _fence_all(connection, floor)
     return int(floor)
+
+
+def replaced_tables(connection: Connection, store: StoreEntry) -> list[str]:
+    """Return the tables that were dropped, or restored alone, since a store was opened last.
+
+    A restored table has a new id. In another lineage all may have, so there ids are only noted.
+    """
+    lineage = connection.value(f"SELECT lineage FROM histories WHERE floor = {PRESENT}")
+    ids: dict[str, int] = dict(connection.rows(_TABLE_IDS))
+    noted = connection.value("SELECT table_ids FROM catalog WHERE store = ?", [store.number])
+    before = json.loads(noted).get(lineage, {})
+    replaced = sorted(name for name, one in before.items() if ids.get(name) != one)
+    if not replaced:
+        connection.rows(
+            "UPDATE catalog SET table_ids = ? WHERE store = ?",
+            [json.dumps({lineage: ids}), store.number],
+        )
+    return replaced
 
 
 def report_loss(
@@ -88,13 +116,14 @@ def report_loss(
         turn: its last one that was confirmed.
         decisions: up to that turn.
     """
+    # Where the database has more than its one unconfirmed turn, a successor owned the store
     ((turns, lost_decisions),) = connection.rows(
         "UPDATE losses SET lost_turns = greatest(lost_turns, ? - turn, 0), "
         "lost_decisions = greatest(lost_decisions, ? - decisions, 0) "
-        "WHERE store = ? AND history = (SELECT COALESCE(min(floor) FILTER (WHERE floor > ?), "
-        "max(floor)) FROM histories) RETURNING lost_turns, lost_decisions",
-        [turn, decisions, store.number, history],
-    ) or [(turn, decisions)]
+        "WHERE store = ? AND history = (SELECT min(floor) FROM histories WHERE floor > ?) "
+        "AND turn <= ? RETURNING lost_turns, lost_decisions",
+        [turn, decisions, store.number, history, turn + 1],
+    ) or [(0, 0)]
     if turns:
         log_event(
             "history_cut",
@@ -134,4 +163,4 @@ def _lineage(connection: Connection) -> str:
             return str(connection.value(f"SELECT {_LINEAGE}"))
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):
         # Some managed servers hide these functions: there a restart counts as a failover
-        return str(connection.value(f"SELECT {_ORIGIN}"))
+        return str(connection.value(f"SELECT {ORIGIN}"))

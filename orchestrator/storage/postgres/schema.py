@@ -16,6 +16,7 @@ import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.connection import Connection, damaged
+from raytx.orchestrator.storage.postgres.histories import PRESENT
 from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
 
 if TYPE_CHECKING:
@@ -49,7 +50,8 @@ CREATE TABLE catalog (
     uuid {_TEXT},
     epoch {_NUMBER} DEFAULT 0,  -- openings
     run {_TEXT} DEFAULT '',
-    opens {_NUMBER} DEFAULT 0  -- openings in that run
+    opens {_NUMBER} DEFAULT 0,  -- openings in that run
+    table_ids {_TEXT} DEFAULT '{{}}'  -- JSON: those of the schema at the last opening
 );
 CREATE TABLE turns (  -- the newest ones of each store
     store {_NUMBER},
@@ -87,7 +89,7 @@ LANGUAGE plpgsql AS $$ BEGIN
         IF FOUND THEN RETURN false; END IF;
     -- A number is also free when it is so old that it was deleted, or when it was lost
     ELSIF EXISTS (SELECT FROM turns WHERE store = $1 AND number = $2 - 1 AND owner = $3)
-        AND $5 = (SELECT max(floor) FROM histories) THEN
+        AND $5 = {PRESENT} THEN
         IF $2 % 500 = 0 THEN DELETE FROM turns WHERE store = $1 AND number < $2 - 500; END IF;
         RETURN true;
     END IF;

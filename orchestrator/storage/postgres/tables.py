@@ -32,7 +32,13 @@ from raytx.orchestrator.storage.postgres.connection import (
     may_pass,
 )
 from raytx.orchestrator.storage.postgres.days import create_day
-from raytx.orchestrator.storage.postgres.histories import enter_history, report_loss
+from raytx.orchestrator.storage.postgres.histories import (
+    ORIGIN,
+    PRESENT,
+    enter_history,
+    replaced_tables,
+    report_loss,
+)
 from raytx.orchestrator.storage.postgres.schema import NOT_OWNER, find_store, read_meta
 from raytx.orchestrator.storage.postgres.turn_function import Statement, TurnFunction
 from raytx.orchestrator.storage.tables import (
@@ -65,7 +71,7 @@ _BY_INDEX: Final = """
 SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off;
 SET enable_hashjoin = off; SET enable_mergejoin = off; SET max_parallel_workers_per_gather = 0"""
 _LAST_TURN: Final = (
-    "SELECT number, owner, decisions, (SELECT max(floor) FROM histories) FROM turns "
+    f"SELECT number, owner, decisions, {PRESENT} FROM turns "  # noqa: S608 - a constant
     "WHERE store = ? ORDER BY number DESC LIMIT 1"
 )
 _SIZE: Final = (
@@ -203,6 +209,9 @@ class PostgresTables(Tables, PostgresSql):
         self.uuid, self.prefix = store.uuid, store.prefix
         self._function = TurnFunction(store.prefix, self._STATEMENTS)
         self._history = enter_history(connection)
+        self._origin = connection.value(f"SELECT {ORIGIN}")
+        if replaced := replaced_tables(connection, store):
+            raise self.damaged(f"tables were dropped or restored alone: {', '.join(replaced)}")
         with connection.driver.transaction():
             ((self.epoch, self.restarts),) = connection.rows(
                 "UPDATE catalog SET epoch = epoch + 1, run = ?, "
@@ -275,7 +284,7 @@ class PostgresTables(Tables, PostgresSql):
             connection = self._connection
             if connection is None:
                 connection = self._connect()
-                if enter_history(connection) != self._history:
+                if connection.value(f"SELECT {ORIGIN}") != self._origin:
                     self._give_up(connection)
             try:
                 result = work(connection)
@@ -302,9 +311,11 @@ class PostgresTables(Tables, PostgresSql):
     def _give_up(self, connection: Connection) -> NoReturn:
         """End this owner, whose last turn is not the store's last one in the present history."""
         is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
-        if enter_history(connection, self._history if is_cut else -1) == self._history:
+        present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
+        if not is_cut and present == [(self._history, self._origin)]:
             reason = f"a successor of epoch {self.epoch} owns it"
         else:
+            enter_history(connection, self._history)
             report_loss(connection, self._store, self._history, self._turn, self._decisions)
             reason = "the database was restarted or replaced: a successor reads it again"
         self._ended = SupersededError(f"{self.name}: {reason}")

@@ -1,0 +1,61 @@
+"""A proxy before a server's Unix socket that breaks a connection after a chosen number of bytes."""
+
+from __future__ import annotations
+
+import select
+import socket
+import socketserver
+import tempfile
+import threading
+from contextlib import contextmanager, suppress
+
+from raytx.orchestrator.testing.postgres_server import PORT
+
+TO_SERVER, TO_CLIENT = 0, 1
+SOCKET = f".s.PGSQL.{PORT}"
+
+
+class Proxy(socketserver.ThreadingUnixStreamServer):
+    daemon_threads = True
+
+    def __init__(self, directory, target):
+        super().__init__(f"{directory}/{SOCKET}", None)
+        self.directory, self.target = directory, target
+        self.passed, self.cuts, self.plan = [0, 0], 0, None
+
+    def cut_after(self, direction, count):
+        """Let so many more bytes pass in a direction, then break that connection."""
+        self.plan = direction, self.passed[direction] + count
+
+    def measure(self, work):
+        """The bytes of some work, by direction."""
+        before = list(self.passed)
+        work()
+        return [now - then for now, then in zip(self.passed, before, strict=True)]
+
+    def finish_request(self, client, _address):
+        with socket.socket(socket.AF_UNIX) as server, suppress(ConnectionError):
+            server.connect(f"{self.target}/{SOCKET}")
+            ends = [client, server]
+            while True:
+                direction = ends.index(select.select(ends, [], [])[0][0])
+                data = ends[direction].recv(65_536)
+                cut_direction, at = self.plan or (None, 0)
+                is_cut = direction == cut_direction and self.passed[direction] + len(data) >= at
+                if is_cut and data:
+                    data, self.plan = data[: at - self.passed[direction]], None
+                    self.cuts += 1
+                self.passed[direction] += len(data)
+                ends[1 - direction].sendall(data)
+                if is_cut or not data:
+                    return
+
+
+@contextmanager
+def proxy_before(server):
+    with tempfile.TemporaryDirectory() as directory, Proxy(directory, server.directory) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield proxy
+        finally:
+            proxy.shutdown()

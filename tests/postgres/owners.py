@@ -1,0 +1,108 @@
+"""Owners of the log and of a service whose turns can be counted afterwards."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from contextlib import ExitStack, closing
+
+from raytx.orchestrator.core.ids import make_id
+from raytx.orchestrator.core.records import (
+    AppendRequest,
+    Begun,
+    Decided,
+    Decision,
+    EpochRecord,
+    TakeRequest,
+)
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.days import DAY_MS
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.tables import ServiceChanges
+from raytx.orchestrator.transaction_log.store import LogStore
+
+NOW, PARTITION = 1_700_000_000_000, 7
+_NUMBERS = itertools.count(1)
+
+
+class Log:
+    """Each turn begins and decides one transaction."""
+
+    def __init__(self, place):
+        self.tables = place.open_log("run")
+        self.store = LogStore(self.tables, "run", 7 * DAY_MS)
+        self.shard = f"shard-{next(_NUMBERS)}"
+        (self.epoch,) = self.store.take(
+            TakeRequest(1, 0, self.shard, [PARTITION], 1, "run"), NOW
+        ).epochs
+
+    def turn(self, day=0, payload=b"input"):
+        number = next(_NUMBERS)
+        txn = make_id(NOW + day * DAY_MS, PARTITION, self.epoch, number)
+        records = [
+            EpochRecord(
+                self.epoch, Begun(txn, txn, bytes(16), "order", 1, payload, NOW, NOW + 1, 1, "")
+            ),
+            EpochRecord(self.epoch, Decided(txn, Decision.COMMIT, NOW, "")),
+        ]
+        self.store.append([AppendRequest(1, 0, self.shard, number, records)], NOW)
+        return txn
+
+    @staticmethod
+    def stored(stores):
+        found = [txn for (txn,) in stores.rows("SELECT txn FROM records ORDER BY sequence")]
+        assert found[::2] == found[1::2]
+        return found[::2]
+
+
+class Service:
+    """Each turn writes one ledger row, and its id into the state."""
+
+    def __init__(self, place):
+        self.tables = place.open_service("stock", "run")
+
+    def turn(self, day=0, payload=b"input"):
+        number = next(_NUMBERS)
+        txn = make_id(NOW + day * DAY_MS, PARTITION, 1, number)
+        row = (txn, "step", "reserve", 0, b"", payload, b"", "", "", number, NOW, 0, 0)
+        self.tables.begin()
+        self.tables.write(ServiceChanges(new=[row], values=[("last", txn.encode(), 0)]))
+        self.tables.commit()
+        return txn
+
+    @staticmethod
+    def stored(stores):
+        found = [txn for (txn,) in stores.rows("SELECT txn FROM s1_stock_ledger ORDER BY attempts")]
+        assert [
+            one.decode() for (one,) in stores.rows("SELECT value FROM s1_stock_state")
+        ] == found[-1:]
+        return found
+
+
+class Stores(ExitStack):
+    """A new deployment; its owners are closed at the end of a `with` block."""
+
+    def __init__(self, url):
+        super().__init__()
+        self.place = place_at(url)
+        self.place.create_stores(["stock"])
+
+    def open(self, kind, place=None):
+        owner = kind(place or self.place)
+        self.enter_context(closing(owner.tables))
+        return owner
+
+    def rows(self, query):
+        with borrowed(self.place.url) as connection:
+            return connection.rows(query)
+
+    def losses(self):
+        return [(one.turns, one.decisions, one.is_counted) for one in self.place.losses()]
+
+
+def until(condition):
+    """Poll, since a call that waits for its server gives no notice."""
+    end_s = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < end_s
+        time.sleep(0.005)

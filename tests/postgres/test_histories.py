@@ -1,0 +1,258 @@
+"""Restarts, failovers, restores and a full disk: what is lost is counted, and all is fenced."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from postgres.owners import PARTITION, Log, Service, Stores, until
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.postgres import histories, tables
+from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededError
+from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs, url_of_all
+from unit.storage.small_disk import fill, mount
+
+
+@pytest.fixture(scope="module")
+def pristine(postgres_installed):
+    with PostgresServer(fsync="off") as server:
+        yield server
+
+
+@pytest.fixture
+def pair(pristine):
+    """A primary, a server without data, and a deployment on whichever of them is the primary."""
+    with PostgresServer(empty=True) as primary, PostgresServer(empty=True) as other:
+        primary.copy(pristine)
+        primary.start()
+        with Stores(url_of_all(primary, other)) as stores:
+            yield primary, other, stores
+
+
+@pytest.fixture
+def stores(postgres_url):
+    with Stores(postgres_url) as made:
+        yield made
+
+
+@pytest.fixture
+def beside(monkeypatch):
+    """Runs a call that waits for its server in a thread."""
+    monkeypatch.setattr(tables, "SLOW_S", 0.001)
+    pool = ThreadPoolExecutor(2)
+    yield pool.submit
+    pool.shutdown(wait=False)
+
+
+class Running:
+    """Owners of both stores, each after a first turn."""
+
+    def __init__(self, stores):
+        self.stores, self.log, self.service = stores, stores.open(Log), stores.open(Service)
+        self.kept = {Log: [self.log.turn()], Service: [self.service.turn()]}
+
+    def work(self):
+        """Five turns with three decisions."""
+        for owner in (self.log, self.service, self.log, self.service, self.log):
+            owner.turn()
+
+    def is_replaced(self):
+        """Both owners end, nothing of their epoch counts any more, and successors go on."""
+        for call in (self.service.turn, self.log.tables.confirm):
+            with pytest.raises(SupersededError, match="restarted or replaced"):
+                call()
+        self.has_successors()
+
+    def has_successors(self):
+        service = self.stores.open(Service)
+        floor = service.tables.epochs().get(PARTITION)
+        assert floor is not None, "a service obeys the old shards"
+        assert self.stores.rows("SELECT DISTINCT shard FROM partitions") == [(-1,)]
+        log = self.stores.open(Log)
+        assert log.epoch > floor > self.log.epoch, "an epoch is given twice"
+        for kind, owner in ((Log, log), (Service, service)):
+            last = owner.turn()
+            assert kind.stored(self.stores) == [*self.kept[kind], last]
+
+
+def dump(stores, *tables):
+    """Dump the schema, or tables of it; returns what restores that."""
+    url, programs = stores.place.url, find_programs()
+    chosen = [f"--table={url.schema}.{one}" for one in tables] or [f"--schema={url.schema}"]
+    script = subprocess.check_output([programs / "pg_dump", *chosen, url.conninfo])
+    drop = f"TABLE {url.schema}.{tables[0]}" if tables else f"SCHEMA {url.schema} CASCADE"
+    return lambda: subprocess.run(
+        [programs / "psql", "-X1", "-v", "ON_ERROR_STOP=1", "-f-", url.conninfo],
+        input=f"DROP {drop};\n".encode() + script,
+        capture_output=True,
+        check=True,
+    )
+
+
+def test_owners_wait_for_a_restart_which_loses_nothing(pair, beside):
+    primary, _, stores = pair
+    running = Running(stores)
+    primary.stop()
+    waiting = beside(running.log.turn)
+    until(lambda: "connection" in running.log.tables.waiting_for)
+    with pytest.raises(StoreUnavailableError):
+        stores.open(Service)
+    primary.start()
+    assert isinstance(waiting.exception(60), SupersededError)
+    running.is_replaced()
+    assert stores.losses() == []
+
+
+def test_a_synchronous_standby_has_every_confirmed_turn(pair, beside):
+    primary, standby, stores = pair
+    standby.follow(primary, synchronous=True)
+    running = Running(stores)
+    primary.hold_replication()
+    waiting = beside(running.log.turn)
+    held = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    primary.wait_for(f"SELECT true {held}")
+    # The server answers a cancelled wait as a success, with a warning
+    cancelled = primary.sql(f"SELECT pid, pg_cancel_backend(pid) {held}")
+    primary.wait_for(f"SELECT pid <> {cancelled} {held}")
+    primary.stop()
+    standby.promote()
+    assert isinstance(waiting.exception(60), SupersededError)
+    running.is_replaced()
+    assert stores.losses() == []
+
+
+def test_what_a_lagging_standby_lacks_is_counted(pair, monkeypatch):
+    primary, standby, stores = pair
+    events = []
+    monkeypatch.setattr(
+        histories,
+        "log_event",
+        lambda name, **of: events.append((name, of["turns"], of["decisions"])),
+    )
+    standby.follow(primary, synchronous=False)
+    running = Running(stores)
+    standby.catch_up(primary)
+    primary.hold_replication()
+    running.work()
+    primary.stop()
+    standby.promote()
+    running.is_replaced()
+    assert stores.losses() == [(5, 3, True)]
+    assert events == [("history_cut", 2, 0), ("history_cut", 3, 3)]
+
+
+def test_what_a_base_backup_lacks_is_counted(pair):
+    primary, backup, stores = pair
+    running = Running(stores)
+    backup.copy(primary)
+    running.work()
+    primary.stop()
+    backup.start()
+    running.is_replaced()
+    assert stores.losses() == [(5, 3, True)]
+
+
+def test_a_dump_is_restored_under_running_owners(stores):
+    running, restore = Running(stores), dump(stores)
+    running.work()
+    restore()
+    running.is_replaced()
+    assert stores.losses() == [(5, 3, True)]
+
+
+def test_a_service_that_lost_nothing_ends_too(stores):
+    """Its next turn might commit what the log no longer knows as decided."""
+    running, restore = Running(stores), dump(stores)
+    running.log.turn()
+    restore()
+    running.is_replaced()
+    assert stores.losses() == [(1, 1, True)]
+
+
+def test_the_floor_is_above_those_of_lost_histories(stores):
+    running, restore = Running(stores), dump(stores)
+    for _ in range(3):
+        # As after a restart
+        stores.rows("UPDATE histories SET origin = ''")
+        running.log, running.service = stores.open(Log), stores.open(Service)
+    restore()
+    running.is_replaced()
+
+
+def restore_while_stopped(stores):
+    running, restore = Running(stores), dump(stores)
+    for _ in range(3):
+        running.log = stores.open(Log)
+    stores.close()
+    restore()
+    running.has_successors()
+
+
+def test_a_dump_is_restored_while_nothing_runs(stores):
+    restore_while_stopped(stores)
+    assert stores.losses() == [(0, 0, False)]
+
+
+def test_a_predecessor_does_not_vouch_for_its_successors_turns(stores):
+    predecessor = stores.open(Log)
+    running, restore = Running(stores), dump(stores)
+    running.work()
+    restore()
+    stores.open(Service)
+    with pytest.raises(SupersededError):
+        predecessor.tables.confirm()
+    assert stores.losses() == [(0, 0, False)]
+
+
+def test_no_floor_is_caught(stores, monkeypatch):
+    monkeypatch.setattr(histories, "_fence_all", lambda *_: None)
+    with pytest.raises(AssertionError, match="obeys the old shards"):
+        restore_while_stopped(stores)
+
+
+def test_an_epoch_given_twice_is_caught(stores, monkeypatch):
+    monkeypatch.setattr(histories, "_FLOOR", "SELECT greatest(max(epoch), ?) + 1 FROM partitions")
+    with pytest.raises(AssertionError, match="given twice"):
+        restore_while_stopped(stores)
+
+
+@pytest.mark.parametrize("table", ["s1_stock_state", "turns"])
+def test_a_table_that_was_restored_alone_is_refused(stores, table):
+    running, restore_all, restore = Running(stores), dump(stores), dump(stores, table)
+    running.work()
+    stores.close()
+    restore()
+    for kind in (Log, Service, Log):
+        with pytest.raises(DefiniteError, match=f"E_STORE_REFUSED.*{table}.*whole schema"):
+            stores.open(kind)
+    restore_all()
+    running.has_successors()
+
+
+def test_a_table_may_be_rewritten(stores):
+    Running(stores)
+    stores.rows("VACUUM FULL s1_stock_state")
+    stores.open(Service).turn()
+
+
+def test_owners_wait_for_room(pristine, beside):
+    with (
+        mount(pristine.directory / "disk", 100) as disk,
+        PostgresServer(str(disk), empty=True) as server,
+    ):
+        server.copy(pristine)
+        server.start()
+        with Stores(server.url) as stores:
+            running, large = Running(stores), random.Random(1).randbytes(30_000)
+            owners = {Log: running.log, Service: running.service}
+            fill(disk)
+            waiting = {kind: beside(one.turn, payload=large) for kind, one in owners.items()}
+            until(lambda: all("No space" in one.tables.waiting_for for one in owners.values()))
+            (disk / "filler").unlink()
+            for kind, turn in waiting.items():
+                last = turn.result(60)
+                assert kind.stored(stores) == [*running.kept[kind], last]
+            assert stores.losses() == []
