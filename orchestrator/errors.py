@@ -169,9 +169,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "there is one",
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
-        "a service at which the saga prepares is known to be down (its circuit breaker is open); "
-        "this submit began nothing (if the client refuses it, an earlier one with the same key may "
-        "have)",
+        "a service at which the saga prepares is known to be down (its circuit breaker is open), "
+        "or PostgreSQL is away or full; this submit began nothing (an earlier one with the same "
+        "key may have)",
         True,
         "shard, client",
         "wait `retry_after_ms`, then submit again with the same key; `raytx status` shows what is "

@@ -306,6 +306,8 @@ class Connection:
             self._closing.add(task := self._loop.create_task(caller.close()))
             task.add_done_callback(self._closing.discard)
         self._send(operations)
+        for caller in self._clients:
+            caller.inherit()
 
     def fail(self, text: str) -> None:
         """Fail all requests that wait, and all new ones, since no answer will come."""
@@ -442,7 +444,8 @@ class Connection:
         again: list[int] = []
         for message in outcomes:
             if message.status is _RETRY:
-                again.append(message.number)
+                if not self._refuse_unavailable(shard, message):
+                    again.append(message.number)
                 continue
             saga = self._sagas.pop(message.number, "")
             if message.retry_after_ms:
@@ -459,6 +462,19 @@ class Connection:
             self._admit()
         if again:
             self._loop.call_later(RETRY_S, self._ask_again, again)
+
+    def _refuse_unavailable(self, shard: int, message: OutcomeMessage) -> bool:
+        """Refuse a submit that a shard without its database has returned; returns whether it did.
+
+        One that was sent before may have begun a transaction then, so it waits for its outcome.
+        """
+        if message.code != ErrorCode.UNAVAILABLE:
+            return False
+        if not self._clients[shard].was_sent_once(message.number):
+            return False
+        self._clients[shard].forget(message.number)
+        self._deliver(shard, [msgspec.structs.replace(message, status=OutcomeStatus.REJECTED)])
+        return True
 
     def _waits_on(self, message: OutcomeMessage) -> bool:
         """Return whether a submit that a full shard refused goes back into the queue."""

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.effects import (
     ReplyTo,
     Subscriber,
     ask_to_retry,
+    database_away,
     draining_rejection,
     reject,
     reject_disk_full,
@@ -87,6 +88,7 @@ class Coordinator:
     Attributes:
         watermark_ms: of the log; set by the shell.
         drain_until_ms: nothing new is begun before this time; set by the shell.
+        log_waits_for: why the log cannot reach its database, else ""; set by the shell.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class Coordinator:
     ) -> None:
         self.watermark_ms = 0
         self.drain_until_ms = 0
+        self.log_waits_for = ""
         self._newest = admission.newest(sagas.values())
         # By saga, each in the order of its steps: its services, its operations with their services,
         # and the services at which it prepares
@@ -430,8 +433,10 @@ class Coordinator:
     def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
         """Why nothing of this saga begins now, however much room there is.
 
-        The reasons are a drain, a service that is down, and a pause.
+        The reasons are a database that is away, a drain, a service that is down, and a pause.
         """
+        if self.log_waits_for:
+            return database_away(caller.number, self.log_waits_for)
         if self._protocol.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
         flow_control = self._protocol.flow_control

@@ -17,6 +17,7 @@ from raytx.orchestrator.errors import ErrorCode
 
 # A successor serves some seconds later
 DRAINING_RETRY_MS = 1_000
+DATABASE_RETRY_MS = 1_000
 
 
 @dataclass(slots=True)
@@ -139,6 +140,24 @@ def rejection(
         message,
         service,
         retry_after_ms=retry_after_ms,
+    )
+
+
+def database_away(number: int, waiting_for: str) -> OutcomeMessage:
+    """The answer to a submit while the log waits for its database.
+
+    It is no rejection, since only the log knows whether an earlier copy of the request has begun a
+    transaction. A client that has sent no other copy makes it one.
+    """
+    return OutcomeMessage(
+        number,
+        "",
+        OutcomeStatus.RETRY,
+        [],
+        ErrorCode.UNAVAILABLE,
+        f"the transaction log waits for {waiting_for}; this submit began nothing, an earlier one "
+        "with the same key may have",
+        retry_after_ms=DATABASE_RETRY_MS,
     )
 
 

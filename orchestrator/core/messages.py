@@ -233,7 +233,7 @@ class OutcomeStatus(IntEnum):
     ABORTED = 1
     # Definite: nothing was begun for this request
     REJECTED = 2
-    # The shard cannot answer now (E_NOT_READY): ask again
+    # The shard cannot answer now (E_NOT_READY, E_UNAVAILABLE): ask again
     RETRY = 3
     # An operator's action is done and sent `attempts` messages; the transaction goes on
     ACTED = 4

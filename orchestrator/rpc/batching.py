@@ -100,6 +100,8 @@ class BatchingClient(Generic[Op, Result]):
         self._lost = lost
         self._outstanding: dict[Hashable, Op] = {}
         self._unsent: dict[Hashable, Op] = {}
+        # Keys of which a server may have got more than one copy
+        self._repeated: set[Hashable] = set()
         self._calls: set[asyncio.Task[None]] = set()
         self._session_id = ""
         # Calls under way that carry operations
@@ -139,7 +141,17 @@ class BatchingClient(Generic[Op, Result]):
         """Send operations again that are outstanding and were answered with "try again"."""
         operations = [self._outstanding[key] for key in keys if key in self._outstanding]
         if operations:
+            self._repeated = self._outstanding.keys() & self._repeated
+            self._repeated.update(map(self._key, operations))
             self.send(operations)
+
+    def inherit(self) -> None:
+        """Note that another client may have sent what is outstanding."""
+        self._repeated = set(self._outstanding)
+
+    def was_sent_once(self, key: Hashable) -> bool:
+        """Whether the answer to an outstanding operation is the answer to its only copy."""
+        return key in self._outstanding and key not in self._repeated and not self._broken
 
     def forget(self, key: Hashable) -> None:
         """Drop an operation that nobody waits for any more."""
@@ -264,6 +276,7 @@ class BatchingClient(Generic[Op, Result]):
 
     def _send_everything_again(self) -> None:
         self._unsent, self._urgent = dict(self._outstanding), True
+        self._repeated = set(self._outstanding)
 
     async def _reconnect(self, error: IndefiniteError) -> None:
         """Probe until the server answers, then send everything outstanding again.

@@ -88,6 +88,7 @@ class RemoteLog:
         self._load = make_port(LOG_ACTOR, "load")
         self._owner = make_port(LOG_ACTOR, "owner")
         self._pauses = make_port(LOG_ACTOR, "pauses")
+        self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
 
     async def append(self, request: AppendRequest) -> AppendReply:
         """Append a batch.
@@ -120,6 +121,14 @@ class RemoteLog:
             IndefiniteError: the log did not answer.
         """
         return _PAUSES.decode(await self._pauses.call(payload))
+
+    async def waiting_for(self) -> str:
+        """Return why the log waits for its database; "" if it does not.
+
+        Raises:
+            IndefiniteError: the log did not answer.
+        """
+        return (await self._waiting_for.call(b"")).decode()
 
     async def owner(self, partition: int) -> dict[str, Any]:
         """Return who owns a partition: {shard, epoch, incarnation}.

@@ -18,7 +18,7 @@ import msgspec
 from ray.exceptions import RayError
 
 from raytx.orchestrator.core.coordinator import Coordinator
-from raytx.orchestrator.core.effects import Effects, Lookup, ReplyTo
+from raytx.orchestrator.core.effects import Effects, Lookup, ReplyTo, database_away
 from raytx.orchestrator.core.fencing import Ownership, UnknownTransactions, ownership_of
 from raytx.orchestrator.core.ids import PARTITIONS, partition_of
 from raytx.orchestrator.core.messages import (
@@ -66,6 +66,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.rpc.batching import Port
     from raytx.orchestrator.shard.tracing import ShardSpans
 
+# While submits are refused, the shard asks so often whether the database is back
+DATABASE_POLL_S = 0.2
 _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound once, since it is compared for every outcome
@@ -113,6 +115,7 @@ class Shard(Actor):
         self._timer_due_ms = 0
         self._checking: set[int] = set()
         self._reading_pauses = False
+        self._log_waits_for = ""
         self._unknown = UnknownTransactions()
         self._loader = Loader(self._log, self._loaded)
         self._meter = ShardMeter(self._endpoint.refused)
@@ -129,7 +132,9 @@ class Shard(Actor):
         batch = _CLIENT_BATCH.decode(payload)
         self._clients.open(batch.client)
         if self._state != "serving" and not await self._serves():
-            return encode(OutcomeBatch(SCHEMA_VERSION, _retry_all_later(batch)))
+            return encode(
+                OutcomeBatch(SCHEMA_VERSION, _retry_all_later(batch, self._log_waits_for))
+            )
         try:
             self._handle(batch)
         except Exception as error:  # noqa: BLE001 - part of the batch may be handled: recover from the log
@@ -213,6 +218,8 @@ class Shard(Actor):
         )
         for service in app.services:
             self._services[service.name] = self._connect_service(service.name)
+        if place.is_shared:
+            self._spawn(self._watch_database())
         partitions = list(range(self._spec.index, PARTITIONS, self._spec.shards))
         request = TakeRequest(
             SCHEMA_VERSION,
@@ -436,6 +443,15 @@ class Shard(Actor):
             await self._ask_owner(min(self._core.epochs), refused=False)
             await asyncio.sleep(CONFIRM_EVERY_S)
 
+    async def _watch_database(self) -> None:
+        """Begin no transactions once the log has said twice in a row that it waits."""
+        before = ""
+        while True:
+            await asyncio.sleep(DATABASE_POLL_S if self._log_waits_for else CONFIRM_EVERY_S)
+            now = await call_until_answered(self._log.waiting_for)
+            self._core.log_waits_for = self._log_waits_for = now if before else ""
+            before = now
+
     async def _ask_owner(self, partition: int, *, refused: bool = True) -> None:
         """Ask the log who owns a partition now, as after a refusal of this shard's epoch.
 
@@ -462,7 +478,7 @@ class Shard(Actor):
                 "superseded",
                 level="WARNING",
                 code=ErrorCode.FENCED,
-                message="another process has taken this shard's partitions: this process ends",
+                message="this shard's partitions have a newer epoch: this process ends",
             )
             os._exit(1)
         elif ownership is Ownership.MOVED:
@@ -507,10 +523,14 @@ class Shard(Actor):
         os._exit(1)
 
 
-def _retry_all_later(batch: ClientBatch) -> list[OutcomeMessage]:
-    numbers = [r.number for r in batch.submits] + [r.number for r in batch.cancels]
-    numbers += [r.number for r in batch.lookups] + [r.number for r in batch.acts]
-    return [_retry_later(number, "the shard is recovering") for number in numbers]
+def _retry_all_later(batch: ClientBatch, log_waits_for: str) -> list[OutcomeMessage]:
+    submits = [r.number for r in batch.submits]
+    numbers = [r.number for r in batch.cancels] + [r.number for r in batch.lookups]
+    numbers += [r.number for r in batch.acts] + ([] if log_waits_for else submits)
+    return [
+        *(database_away(number, log_waits_for) for number in submits if log_waits_for),
+        *(_retry_later(number, "the shard is recovering") for number in numbers),
+    ]
 
 
 def _retry_later(number: int, why: str) -> OutcomeMessage:

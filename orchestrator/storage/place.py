@@ -63,6 +63,10 @@ class Loss(NamedTuple):
     decisions: int
     is_counted: bool
 
+    def is_recent(self, now_ms: int, days: int = 1) -> bool:
+        """Whether it was noticed within so many days."""
+        return now_ms - self.at_ms < days * 86_400_000
+
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
     """`deployment.json`: the deployment that runs on the directory, or ran there last.

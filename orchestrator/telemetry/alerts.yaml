@@ -16,6 +16,19 @@ groups:
         annotations:
           summary: "{{ $labels.actor }} does not serve ({{ $labels.deployment }})"
           description: "Its recovery takes long, or its database is refused. `raytx status` says why."
+      - alert: RaytxDatabaseAway
+        expr: max by (deployment) (ray_raytx_database_away) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "PostgreSQL is away or full ({{ $labels.deployment }})"
+          description: "Nothing is decided, and new transactions are refused. `raytx status` has the server's error."
+      - alert: RaytxCommitsLost
+        expr: max by (deployment) (ray_raytx_database_losses) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A failover or restore of PostgreSQL lost commits, or may have ({{ $labels.deployment }})"
+          description: "`raytx status` says how many, and which outcomes to check."
       - alert: RaytxSilent
         expr: >-
           max by (deployment) (last_over_time(ray_raytx_serving{actor="log"}[1d]))

@@ -106,6 +106,13 @@ _LOG = (
     Metric("log_open", Type.GAUGE, "Transactions that have not ended, as the log knows it"),
     Metric("parked", Type.GAUGE, "Transactions with a parked step"),
     Metric("parked_steps", Type.GAUGE, "Parked steps", ("code",)),
+    Metric("database_away", Type.GAUGE, "1 while the log waits for PostgreSQL, else 0"),
+    Metric(
+        "database_losses",
+        Type.GAUGE,
+        "Failovers and restores of the last 24 hours that lost commits, or may have",
+    ),
+    Metric("lost_decisions", Type.GAUGE, "Decisions that PostgreSQL lost in the last 24 hours"),
     Metric("disk_free_bytes", Type.GAUGE, "Room left on the disk of the data directory"),
     Metric("log_files_bytes", Type.GAUGE, "Size of the JSON log files of all processes"),
 )

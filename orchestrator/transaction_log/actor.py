@@ -19,9 +19,10 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.transport import LOG_ACTOR
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
@@ -97,6 +98,7 @@ class TransactionLog(Actor):
                 "owner": self.owner,
                 "register_store": self.register_store,
                 "pauses": self.pauses,
+                "waiting_for": self.waiting_for,
             },
         )
         self._run = spec.run
@@ -105,6 +107,9 @@ class TransactionLog(Actor):
         self._writer: LogWriter
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="log-reader")
         self._since_ms = _now_ms()
+        # Why the server did not let it open the store
+        self._unavailable = ""
+        self._losses: list[Loss] = []
         self._recovering = self._spawn(self._recover())
         self._purging: asyncio.Task[None] | None = None
 
@@ -236,6 +241,10 @@ class TransactionLog(Actor):
         await self._serving()
         return msgspec.msgpack.encode(self._store.pauses)
 
+    async def waiting_for(self, _payload: bytes = b"") -> bytes:
+        """Why the log waits for its database, as text; answered in every state."""
+        return self._waiting_for().encode()
+
     async def find(self, payload: bytes) -> bytes:
         """Find the newest transactions that match a query.
 
@@ -289,8 +298,13 @@ class TransactionLog(Actor):
             "log",
             epoch=self._store.tables.epoch if serving else 0,
             restarts=self._store.tables.restarts if serving else 0,
-            waiting_for=self._store.tables.waiting_for if serving else "",
+            waiting_for=self._waiting_for(),
         )
+
+    def _waiting_for(self) -> str:
+        if self._state == "recovering":
+            return self._unavailable
+        return self._store.tables.waiting_for if self._state == "serving" else ""
 
     def _metrics(self) -> dict[str, Any]:
         serving = self._state == "serving"
@@ -300,6 +314,7 @@ class TransactionLog(Actor):
             self._place,
             self._store if serving else None,
             self._writer if serving else None,
+            losses=[one for one in self._losses if one.is_recent(_now_ms())],
         )
 
     async def _serving(self) -> LogWriter:
@@ -330,6 +345,7 @@ class TransactionLog(Actor):
             self._purging = self._spawn(self._purge())
             if self._store.tables.is_remote:
                 self._spawn(self._confirm_regularly())
+                self._spawn(self._read_losses())
             self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
             self._watchdog.start()
 
@@ -351,6 +367,7 @@ class TransactionLog(Actor):
                 if not self._detail:
                     log_event("store_unavailable", level="ERROR", message=str(error))
                 self._detail = f"the database cannot be opened for now: {error}"
+                self._unavailable = "the database, which cannot be opened"
             await asyncio.sleep(FULL_RETRY_S)
 
     def _progress(self) -> int | None:
@@ -361,6 +378,12 @@ class TransactionLog(Actor):
         while True:
             await asyncio.sleep(CONFIRM_EVERY_S)
             await self._writer.call(lambda store: store.tables.confirm())
+
+    async def _read_losses(self) -> None:
+        """Once is enough: a loss ends this process."""
+        self._losses = await call_until_answered(
+            lambda: asyncio.to_thread(self._place.losses), FULL_RETRY_S
+        )
 
     async def _read(self, query: Callable[[LogReader], Any]) -> bytes:
         await self._serving()

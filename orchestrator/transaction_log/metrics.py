@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import Loss, Place
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from raytx.orchestrator.transaction_log.group_commit import LogWriter
     from raytx.orchestrator.transaction_log.store import LogStore
@@ -21,6 +21,8 @@ def log_metrics(
     place: Place,
     store: LogStore | None,
     writer: LogWriter | None,
+    *,
+    losses: Sequence[Loss] = (),
 ) -> dict[str, Any]:
     """The log's metrics; without a store, while it recovers, only that it does not serve.
 
@@ -30,6 +32,7 @@ def log_metrics(
         place: the deployment's.
         store: the open log.
         writer: of the store.
+        losses: the recent ones.
     """
     figures = MetricsSnapshot(since_ms)
     figures.value("serving", int(store is not None))
@@ -49,6 +52,10 @@ def log_metrics(
     for code, count in Counter(code for codes in parked for code in codes).items():
         figures.value("parked_steps", count, code=code)
     figures.value("database_bytes", store.tables.size_bytes)
+    if store.tables.is_remote:
+        figures.value("database_away", int(bool(store.tables.waiting_for)))
+        figures.value("database_losses", len(losses))
+        figures.value("lost_decisions", sum(one.decisions for one in losses))
     figures.value("log_files_bytes", directory_bytes(place.path / "logs"))
     figures.value("disk_free_bytes", free_bytes(place.path))
     return figures.plain()

@@ -11,6 +11,7 @@ import pytest
 
 from raytx.orchestrator.client.connection import Connection
 from raytx.orchestrator.client.handle import Handle
+from raytx.orchestrator.core.effects import database_away
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
@@ -312,3 +313,29 @@ def test_closing_tells_those_that_wait_for_room(talk) -> None:
     for handle in handles:
         with pytest.raises(IndefiniteError, match="closed"):
             handle.outcome(10)
+
+
+def away(submit: SubmitRequest) -> OutcomeMessage:
+    return database_away(submit.number, "the database")
+
+
+def test_a_submit_that_was_sent_once_is_refused_while_the_database_is_away(talk) -> None:
+    with pytest.raises(RefusedForNowError, match=r"E_UNAVAILABLE.*an earlier one"):
+        submit(talk(Shard(away)), "k").outcome(5)
+
+
+@pytest.mark.parametrize("first", ["broken", "handed over", "moved"])
+def test_a_submit_that_may_have_begun_waits_for_the_database(talk, first) -> None:
+    def answer(request: SubmitRequest) -> OutcomeMessage | None:
+        if len(shard.submits) > 1:
+            return away(request) if len(shard.submits) < 5 else committed(request)
+        if first == "broken":
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "the connection broke")
+        if first == "moved":
+            asyncio.get_running_loop().call_soon(connection.move, 1, 10)
+            return None
+        return OutcomeMessage(request.number, "", OutcomeStatus.RETRY)
+
+    shard = Shard(answer)
+    connection = talk(shard)
+    assert submit(connection, "k").outcome(5).committed
