@@ -54,6 +54,16 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
             min=1, help="Instead: partition nodes this many times (root: network namespaces)."
         ),
     ] = None,
+    failovers: Annotated[
+        int | None,
+        typer.Option(min=1, help="Instead: fail a PostgreSQL of its own over this many times."),
+    ] = None,
+    lag_ms: Annotated[
+        int,
+        typer.Option(
+            min=0, max=30_000, help="How far the standby of --failovers lags; 0: synchronous."
+        ),
+    ] = 0,
     seed: Annotated[
         int, typer.Option(help="Seed of the fault plan, the orders and simulated failures.")
     ] = 1,
@@ -109,6 +119,8 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
             faults=faults,
             disk_mb=disk_mb,
             rpc_percent=rpc_percent,
+            failovers=failovers,
+            lag_ms=lag_ms,
             zombies=zombies,
             partitions=partitions,
         )

@@ -93,7 +93,8 @@ class LoadPlan:
         """
         if self.chaos is not None:
             # Validates the plan with any actors: the deployment's are not known yet
-            PlanText.parse(self.chaos).plan(["log", "shard-0"])
+            has_files = not place_at(self.data).is_shared
+            PlanText.parse(self.chaos).plan(["log", "shard-0"], has_files=has_files)
         for wrong, message in (*self._wrong_of_workload(), *self._wrong_of_loop()):
             if wrong:
                 raise DefiniteError(ErrorCode.INVALID_INPUT, message)

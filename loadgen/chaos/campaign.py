@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,7 +25,7 @@ from raytx.loadgen.chaos.load_process import LoadOptions, LoadProcess
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, CampaignResult
 from raytx.loadgen.checker.check import check
 from raytx.loadgen.checker.thresholds import Limits
-from raytx.loadgen.clients.history import HistoryWriter, read_history
+from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.settings import Settings
@@ -220,13 +220,16 @@ class Campaign:
             self._failures.append(f"the load driver ended unexpectedly in run {self.load.starts}")
             self.load.start()
 
-    def finish(self, limits: Limits) -> CampaignResult:
+    def finish(
+        self, limits: Limits, amend: Callable[[History], None] = lambda _: None
+    ) -> CampaignResult:
         """Stop placing orders, wait until no transaction is open, stop everything, and check.
 
         Call it when all faults are healed.
 
         Args:
             limits: how much must have happened; limits of time and memory are added.
+            amend: may change the history before it is checked.
         """
         self._history.note("healed")
         self._history.note(
@@ -249,6 +252,7 @@ class Campaign:
             caps={"rss_mb:*": RSS_MB_MAX},
         )
         history = read_history(sorted(self._histories.glob("*.jsonl")))
+        amend(history)
         result.checks["history"] = check(
             history, self.deployed.place.path, self._app, bounds, offline
         )

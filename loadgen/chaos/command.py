@@ -9,6 +9,7 @@ from typing import TypedDict, Unpack
 
 from rich.console import Console
 
+from raytx.loadgen.chaos.failovers import FailoverOptions, run_failovers
 from raytx.loadgen.chaos.fault_plan import PLANNED, parse_kinds
 from raytx.loadgen.chaos.lost_nodes import ZombieOptions, run_zombies
 from raytx.loadgen.chaos.network_partitions import PartitionOptions, run_partitions
@@ -38,6 +39,8 @@ def choose(
     rpc_percent: int,
     zombies: int | None,
     partitions: int | None,
+    failovers: int | None = None,
+    lag_ms: int = 0,
     **common: Unpack[Common],
 ) -> Callable[[Console], ChaosReport]:
     """Return the run for the given options.
@@ -45,6 +48,18 @@ def choose(
     Raises:
         DefiniteError: E_INVALID_INPUT when options exclude each other.
     """
+    if lag_ms and not failovers:
+        raise DefiniteError(ErrorCode.INVALID_INPUT, "--lag-ms needs --failovers")
+    if failovers:
+        if any((common["data"], faults, disk_mb, rpc_percent, zombies, partitions)):
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT,
+                "--failovers is a separate run on servers of its own: drop --data and the options "
+                "for other faults",
+            )
+        return partial(
+            run_failovers, FailoverOptions(app=app, rounds=failovers, lag_ms=lag_ms, **common)
+        )
     if zombies and partitions:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,

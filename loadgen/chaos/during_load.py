@@ -20,7 +20,14 @@ from ray.exceptions import RayError
 from rich.console import Console
 
 from raytx.loadgen.chaos.disk_faults import strace_is_there
-from raytx.loadgen.chaos.fault_plan import DISK_KINDS, ON_ACTORS, Plan, make_plan, parse_kinds
+from raytx.loadgen.chaos.fault_plan import (
+    DISK_KINDS,
+    ON_ACTORS,
+    Plan,
+    make_plan,
+    parse_kinds,
+    refuse_file_faults,
+)
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import OUTCOME_S_MAX, FaultInjector, InjectedFault
 from raytx.loadgen.chaos.live_view import ChaosView
@@ -72,11 +79,13 @@ class PlanText:
             )
         return found
 
-    def plan(self, actors: list[str]) -> Plan:
-        """Return the plan for these actors."""
+    def plan(self, actors: list[str], *, has_files: bool = True) -> Plan:
+        """Return the plan for these actors, whose databases may be files or not."""
         kinds = parse_kinds(self.faults, ON_ACTORS) or (
-            ON_ACTORS if strace_is_there() else ON_ACTORS - DISK_KINDS
+            ON_ACTORS if has_files and strace_is_there() else ON_ACTORS - DISK_KINDS
         )
+        if not has_files:
+            refuse_file_faults(kinds)
         return make_plan(self.seed, self.seconds, actors, kinds)
 
 
@@ -198,7 +207,9 @@ def inject_during_load(
     """
     load, summary = InProcessLoad(deployment), ChaosSummary()
     targets = Targets(deployment.data_dir)
-    summary.plan = PlanText.parse(text).plan(targets.actors())
+    summary.plan = PlanText.parse(text).plan(
+        targets.actors(), has_files=not targets.place.is_shared
+    )
     console.print(
         f"chaos seed {summary.plan.seed}: {len(summary.plan.steps)} steps ({summary.plan.words()})",
         highlight=False,

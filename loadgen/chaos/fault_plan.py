@@ -46,6 +46,8 @@ class Kind(StrEnum):
     ZOMBIE = "zombie"
     # Packets of a node are dropped; only --partitions
     PARTITION = "partition"
+    # The primary of PostgreSQL crashes, and its standby is promoted; only --failovers
+    FAILOVER = "failover"
 
 
 ONE_ACTOR = frozenset(
@@ -54,7 +56,7 @@ ONE_ACTOR = frozenset(
 HEAD = (Kind.RAYLET, Kind.GCS, Kind.KEEPER)
 # Faults that a driver in the same process survives
 ON_ACTORS = ONE_ACTOR | {Kind.TOGETHER}
-PLANNED = frozenset(Kind) - {Kind.ZOMBIE, Kind.PARTITION}
+PLANNED = frozenset(Kind) - {Kind.FAILOVER, Kind.ZOMBIE, Kind.PARTITION}
 USUAL = PLANNED - {Kind.FULL_DISK}
 # Faults of actors that have a database
 DISK_KINDS = frozenset({Kind.STRACE, Kind.SLOW_DISK, Kind.DISK_ERROR})
@@ -251,6 +253,20 @@ def _disk_step(draw: random.Random, step: Step) -> Step:
     if step.kind is Kind.DISK_ERROR:
         return replace(step, calls=_SYNC_CALLS, at=draw.randint(1, 20))
     return replace(step, calls=_SYNC_CALLS, hold_ms=draw.randint(*_SLOW_MS))
+
+
+def refuse_file_faults(named: Collection[Kind]) -> None:
+    """Refuse faults that a deployment in PostgreSQL cannot have.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT.
+    """
+    if found := sorted((DISK_KINDS | {Kind.FULL_DISK}).intersection(named)):
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"faults: {', '.join(found)} need database files, and --data names PostgreSQL: drop "
+            "them, or name a directory",
+        )
 
 
 def parse_kinds(text: str | None, allowed: Collection[Kind]) -> frozenset[Kind] | None:

@@ -23,7 +23,15 @@ SERVING_S_MAX = 180.0
 LOSES_DRIVER = frozenset({Kind.DRIVER, Kind.RAYLET, Kind.GCS, Kind.KEEPER, Kind.ALL})
 LEAVES_ALIVE = frozenset(
     # Faults that do not kill the process, or not by this program
-    {Kind.STOP, Kind.SLOW_DISK, Kind.FULL_DISK, Kind.DISK_ERROR, Kind.ZOMBIE, Kind.PARTITION}
+    {
+        Kind.STOP,
+        Kind.SLOW_DISK,
+        Kind.FULL_DISK,
+        Kind.DISK_ERROR,
+        Kind.FAILOVER,
+        Kind.ZOMBIE,
+        Kind.PARTITION,
+    }
 )
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from raytx.orchestrator.core.ids import partition_of_key
 
-NEEDED_TO_COMMIT = frozenset({"inventory", "payment", "shipping"})
+NEEDED_TO_COMMIT = frozenset({"inventory", "payment", "shipping", "database"})
 
 
 @dataclass(frozen=True, slots=True)

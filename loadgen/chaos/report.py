@@ -230,6 +230,7 @@ class ChaosReport:
         by_kind: dict[str, list[float]] = {}
         for fault in self.faults:
             if fault.took_ms is not None and fault.kind in LOSES_DRIVER | {
+                Kind.FAILOVER,
                 Kind.ZOMBIE,
                 Kind.PARTITION,
             }:

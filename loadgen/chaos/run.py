@@ -21,7 +21,14 @@ from raytx.loadgen.chaos.campaign import (
     run_directories,
 )
 from raytx.loadgen.chaos.disk_faults import strace_is_there
-from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL, Kind, Plan, make_plan
+from raytx.loadgen.chaos.fault_plan import (
+    DISK_KINDS,
+    USUAL,
+    Kind,
+    Plan,
+    make_plan,
+    refuse_file_faults,
+)
 from raytx.loadgen.chaos.inject import FaultInjector, InjectedFault
 from raytx.loadgen.chaos.live_view import ChaosView
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
@@ -29,6 +36,7 @@ from raytx.loadgen.checker.thresholds import Limits
 from raytx.orchestrator.core.settings import Settings, Transport, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.engines import place_at
 
 KILLS_PER_MINUTE = 15
 DEPLOYMENTS_PER_MINUTE = 0.5
@@ -89,6 +97,9 @@ class ChaosOptions:
             DefiniteError: E_CONFIG when an explicitly requested one is impossible.
         """
         kinds = self.faults or (USUAL | ({Kind.FULL_DISK} if self.disk_mb else set()))
+        if self.data is not None and place_at(self.data).is_shared:
+            refuse_file_faults([*(self.faults or ()), *([Kind.FULL_DISK] if self.disk_mb else [])])
+            return kinds - DISK_KINDS
         if Kind.FULL_DISK in kinds and not self.disk_mb:
             raise DefiniteError(
                 ErrorCode.CONFIG, "full-disk needs a small file system: give --disk-mb 512"

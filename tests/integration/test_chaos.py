@@ -81,3 +81,12 @@ def test_faults_that_a_load_would_not_survive_are_refused(tmp_path):
     assert ended.returncode == 2
     assert "no 'gcs' here" in ended.stderr
     assert not (tmp_path / "data").exists()
+
+
+def test_what_a_failover_loses_is_reported(postgres_installed):
+    ended = raytx(
+        "chaos", "--failovers", 1, "--lag-ms", 1_500, "--concurrency", 32, "--shards", 1, "--json"
+    )
+    told = json.loads(ended.stdout)
+    assert ended.returncode == 0, told["failures"]
+    assert 0 < told["counted"]["outcomes_lost"] <= told["counted"]["decisions_reported_lost"]
