@@ -19,8 +19,9 @@ import msgspec
 from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, judge, judge_unknown
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import Resolved, State, StoredTransaction
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -109,6 +110,7 @@ class AuditReport(msgspec.Struct):
         by_saga: counts by saga; keys that were cancelled before they were submitted count under "".
         totals: the sums that the services report, by name.
         left_out: what could not be checked, and why.
+        losses: what failovers and restores have lost; no violations, since the rest is consistent.
     """
 
     ok: bool = True
@@ -129,6 +131,7 @@ class AuditReport(msgspec.Struct):
     by_saga: dict[str, SagaCounts] = msgspec.field(default_factory=dict)
     totals: dict[str, int] = msgspec.field(default_factory=dict)
     left_out: list[str] = msgspec.field(default_factory=list)
+    losses: list[Loss] = msgspec.field(default_factory=list)
 
     def add(self, violation: Violation) -> None:
         """Count a violation, and keep it as an example if there are few of its check."""
@@ -146,7 +149,7 @@ class AuditReport(msgspec.Struct):
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`; the services' totals are also at the top level."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
-        return {**self.totals, **plain}
+        return {**self.totals, **plain, "losses": [one._asdict() for one in self.losses]}
 
 
 def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditReport:
@@ -184,6 +187,7 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
         later = stack.enter_context(closing(LogReader(place.read_log())))
         report = audit_snapshots(app, earlier, ledgers, later, progress)
     report.left_out += [f"service {name!r}: it has no database yet" for name in sorted(absent)]
+    report.losses = place.losses()
     return report
 
 
@@ -301,7 +305,7 @@ class _Audit:
         """Run a service's own checks; a check that fails to run is a violation."""
         try:
             found = reader.audit()
-        except DefiniteError:
+        except RaytxError:
             raise
         # The service's code may raise anything where its state is damaged.
         except Exception as error:  # noqa: BLE001

@@ -16,8 +16,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.place import Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
+# The audit lists older losses too
+LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
 
 
@@ -64,6 +66,8 @@ class Observed:
         unauthenticated: the address of a Ray cluster that other machines can reach without a
             token; "" = none.
         paused: descriptions of the sagas and services that an operator has paused.
+        losses: what failovers and restores of the database have lost.
+        unreadable: why the database does not answer this process; then only `actors` is known.
     """
 
     actors: Sequence[Mapping[str, Any]]
@@ -73,6 +77,8 @@ class Observed:
     free_bytes: int | None = None
     unauthenticated: str = ""
     paused: Sequence[str] = field(default=())
+    losses: Sequence[Loss] = ()
+    unreadable: str = ""
 
 
 def observe(
@@ -89,8 +95,12 @@ def observe(
         DefiniteError: E_STORE_REFUSED: the log cannot be read.
     """
     now_ms = time.time_ns() // 1_000_000
-    with closing(LogReader(place.read_log())) as log:
-        backlog, pauses = log.backlog(now_ms), log.pauses()
+    try:
+        with closing(LogReader(place.read_log())) as log:
+            backlog, pauses = log.backlog(now_ms), log.pauses()
+        losses = place.losses()
+    except IndefiniteError as error:
+        return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
     disk = os.statvfs(place.path)
     return Observed(
         actors=actors,
@@ -100,6 +110,7 @@ def observe(
         free_bytes=disk.f_bavail * disk.f_frsize,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
+        losses=losses,
     )
 
 
@@ -121,6 +132,47 @@ def describe_pause(pause: Pause) -> str:
     what = f"service {pause.service}" if pause.service else f"saga {pause.saga}"
     reason = f": {redact(pause.reason)}" if pause.reason else ""
     return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
+
+
+def describe_loss(loss: Loss) -> Advice:
+    """Say what a failover or a restore has lost, and what to do."""
+    what = "may have lost commits; no running actor could count them"
+    if loss.is_counted:
+        what = f"lost {loss.decisions:,} decisions in {loss.turns:,} confirmed commits"
+    elif loss.turns:
+        what = f"lost at least {loss.turns:,} confirmed commits, and an unknown number of decisions"
+    return Advice(
+        Severity.BAD if loss.turns else Severity.WARN,
+        f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
+        f"outcomes that callers got from {iso(loss.kept_ms)} until then may not hold: submit "
+        "their keys again, and compare with outside systems (docs/failover.md)",
+    )
+
+
+def database_away(observed: Observed) -> Iterator[Advice]:
+    """Report a database server that does not answer, or is full."""
+    waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
+    if waiting:
+        yield Advice(
+            Severity.BAD,
+            f"the database is away or full: {', '.join(map(_log_role, waiting))} waiting for "
+            f"{waiting[0]['waiting_for']}",
+            "start the server, promote its standby or make room; `raytx doctor` checks it. Leave "
+            "the deployment running: transactions continue automatically",
+        )
+    elif observed.unreadable:
+        yield Advice(
+            Severity.BAD, f"the database is away: {observed.unreadable}", "`raytx doctor` checks it"
+        )
+
+
+def lost_commits(observed: Observed) -> Iterator[Advice]:
+    """Report what the database has lost, the newest first; after a day as a warning."""
+    for loss in reversed(observed.losses):
+        if loss.is_recent(observed.now_ms):
+            yield describe_loss(loss)
+        elif loss.is_recent(observed.now_ms, LOSS_SHOWN_DAYS):
+            yield describe_loss(loss)._replace(severity=Severity.WARN)
 
 
 def unreachable(observed: Observed) -> Iterator[Advice]:
@@ -278,6 +330,8 @@ def unauthenticated(observed: Observed) -> Iterator[Advice]:
 
 
 RULES = (
+    database_away,
+    lost_commits,
     unreachable,
     refused,
     full_disk,

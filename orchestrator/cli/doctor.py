@@ -8,6 +8,7 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.database_checks import examine_database
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, print_result
 from raytx.orchestrator.deploy.preflight import Finding, Health, Machine, examine
@@ -30,6 +31,7 @@ def doctor(
     Example: raytx doctor --data orders --no-ray
     """
     findings = list(examine(Machine(data), with_ray=ray))
+    findings += examine_database(data)
     failed = any(finding.health is Health.BAD for finding in findings)
     result: dict[str, Any] = {
         "ok": not failed,

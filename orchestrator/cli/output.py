@@ -20,6 +20,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.health import describe_loss
 from raytx.orchestrator.admin.reason_lines import ReasonLines
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.values.redaction import redact
@@ -179,7 +180,7 @@ def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
             actor["role"],
             styled_state(actor["state"]),
             *(_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts")),
-            _detail(actor.get("detail")),
+            _detail("waits for the database" if actor.get("waiting_for") else actor.get("detail")),
         )
     return table
 
@@ -208,7 +209,10 @@ def audit_text(report: AuditReport) -> RenderableType:
         if report.ok
         else Text(f"audit failed: {report.violations} violations", "bold red")
     )
-    parts: list[RenderableType] = [verdict, *_counts_by_saga(report)]
+    losses = [
+        Text(f"{one.what}; {one.do}", "bold red") for one in map(describe_loss, report.losses)
+    ]
+    parts: list[RenderableType] = [verdict, *losses, *_counts_by_saga(report)]
     if report.totals:
         totals = make_table("total", "value", numbers=("value",))
         for name, value in report.totals.items():

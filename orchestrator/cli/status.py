@@ -15,9 +15,9 @@ from raytx.orchestrator.admin.health import Advice, Severity, advise, is_healthy
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import complete_commands, print_result, report_errors
-from raytx.orchestrator.core.records import Pauses
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -48,16 +48,15 @@ def status(
         record = place.record()
         assert record is not None
         observed = observe(place, record, actors)
-        with closing(LogReader(place.read_log())) as log:
-            pauses = log.pauses()
         code = read_code(place.path, record.code) if record.code else None
         changed = code.changed() if code is not None else []
         advice = [*advise(observed), *code_advice(changed)]
         result: dict[str, Any] = {
             "deployment": output.deployment_json(record, str(place.path)),
             "healthy": is_healthy(observed, advice),
-            "open": observed.backlog.open,
-            "paused": _pauses_json(pauses),
+            "open": None if observed.unreadable else observed.backlog.open,
+            "paused": _pauses_json(place) if observed.paused else [],
+            "losses": [one._asdict() for one in observed.losses],
             "code": {"digest": record.code, "changed": changed},
             "advice": [one._asdict() for one in advice],
             "actors": actors,
@@ -67,7 +66,7 @@ def status(
             "",
             output.actors_table(actors),
             "",
-            f"{observed.backlog.open} open transactions",
+            f"{'?' if observed.unreadable else observed.backlog.open} open transactions",
             advice_text(advice),
         )
         print_result(result, text, as_json=as_json)
@@ -101,7 +100,9 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
     return table
 
 
-def _pauses_json(pauses: Pauses) -> list[dict[str, Any]]:
+def _pauses_json(place: Place) -> list[dict[str, Any]]:
+    with closing(LogReader(place.read_log())) as log:
+        pauses = log.pauses()
     return [
         {
             "saga": one.saga,

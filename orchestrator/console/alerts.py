@@ -31,7 +31,7 @@ _PAGES = {
     "paused": "/acts",
 }
 # Rules that also hold while the deployment is down; then it is normal that nothing makes progress
-_RULES_WHILE_DOWN = frozenset({"full_disk", "parked", "paused"})
+_RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
 _NUMBERS = re.compile(r"\d+")
 
 

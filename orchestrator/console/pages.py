@@ -50,7 +50,8 @@ def overview(site: Site, request: Request) -> Response:
         headline=_headline(alerts),
         backlog=observed.backlog,
         metrics=overview_metrics(window),
-        failures=site.queries.failures(FAILURES_MAX),
+        is_readable=not observed.unreadable,
+        failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
         saga_columns=SAGA_COLUMNS,
         sagas=saga_metrics(
             window, MetricsWindow(None, sample) if sample else None, site.queries.deployed().sagas

@@ -236,7 +236,12 @@ class Queries:
         # Files that no deployment has served yet
         now_ms = time.time_ns() // 1_000_000
         with closing(LogReader(self.place.read_log())) as log:
-            return Observed(actors=actors, backlog=log.backlog(now_ms), now_ms=now_ms)
+            return Observed(
+                actors=actors,
+                backlog=log.backlog(now_ms),
+                now_ms=now_ms,
+                losses=self.place.losses(),
+            )
 
 
 def _redacted(one: TransactionSummary) -> TransactionSummary:

@@ -20,7 +20,7 @@ from raytx.orchestrator.admin.health import (
 from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.queries import Backlog
 
@@ -145,6 +145,14 @@ def test_without_problems_there_is_no_advice() -> None:
         ),
         ({"unauthenticated": "192.0.2.7:6379"}, "warn", "192.0.2.7:6379", "RAY_AUTH_MODE=token"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
+        ({"unreadable": "no server"}, "bad", "the database is away: no server", "raytx doctor"),
+        (
+            {"actors": [actor("log", waiting_for="room")], "unreadable": "no server"},
+            "bad",
+            "away or full: log waiting for room",
+            "promote its standby",
+        ),
+        ({"losses": [Loss(9, 1, 5, 3, is_counted=True)]}, "bad", "lost 3 decisions", "keys again"),
     ],
 )
 def test_every_rule_reports_its_problem(

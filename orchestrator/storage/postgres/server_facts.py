@@ -1,0 +1,62 @@
+"""What `raytx doctor` reads of a PostgreSQL server; it needs no rights, and changes nothing."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+# A ? stands for the schema. Without pg_monitor, most columns of other roles' sessions are NULL.
+_FACTS: Final = {
+    "version": "current_setting('server_version_num')::int / 10000",
+    "role": "current_user::text",
+    "is_standby": "pg_is_in_recovery()",
+    "may_monitor": "pg_has_role('pg_read_all_stats', 'USAGE')",
+    "may_create": "COALESCE((SELECT has_schema_privilege(oid, 'CREATE') AND "
+    "has_schema_privilege(oid, 'USAGE') FROM pg_namespace WHERE nspname = ?), "
+    "has_database_privilege(current_database(), 'CREATE'))",
+    "foreign_tables": "count(*) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace "
+    "WHERE nspname = ? AND relkind IN ('r', 'p') AND NOT pg_has_role(relowner, 'USAGE')",
+    "standby_names": "current_setting('synchronous_standby_names')",
+    "standbys": "count(*) FROM pg_stat_replication",
+    "synchronous": "count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')",
+    "lag_s": "COALESCE(extract(epoch FROM max(flush_lag)), 0)::float FROM pg_stat_replication",
+    "lag_bytes": "COALESCE(max(pg_current_wal_flush_lsn() - flush_lsn), 0)::bigint "
+    "FROM pg_stat_replication WHERE NOT pg_is_in_recovery()",
+    "synchronous_commit": "reset_val FROM pg_settings WHERE name = 'synchronous_commit'",
+    "fsync": "current_setting('fsync')::bool",
+    "full_page_writes": "current_setting('full_page_writes')::bool",
+    "autovacuum": "current_setting('autovacuum')::bool",
+    "oldest_snapshot": "json_build_array(age, holder) FROM (SELECT greatest(age(backend_xmin), "
+    "age(backend_xid)), 'process ' || pid FROM pg_stat_activity "
+    "WHERE COALESCE(datname = current_database(), true) "
+    "UNION ALL SELECT age(xmin), 'replication slot ' || slot_name FROM pg_replication_slots "
+    "UNION ALL SELECT age(transaction), 'prepared transaction ' || gid FROM pg_prepared_xacts"
+    ") held(age, holder) ORDER BY age DESC NULLS LAST LIMIT 1",
+    "most_dead": "json_build_array(n_dead_tup, n_live_tup, relname) FROM pg_stat_user_tables "
+    "WHERE schemaname = ? ORDER BY n_dead_tup - n_live_tup DESC LIMIT 1",
+    "free_connections": "least(current_setting('max_connections')::int "
+    "- current_setting('superuser_reserved_connections')::int - count(*), "
+    "(SELECT nullif(rolconnlimit, -1) FROM pg_roles WHERE rolname = session_user) "
+    "- count(*) FILTER (WHERE usename = session_user), "
+    "(SELECT nullif(datconnlimit, -1) FROM pg_database WHERE datname = current_database()) "
+    "- count(*) FILTER (WHERE datname = current_database())) "
+    "FROM pg_stat_activity WHERE datname IS NOT NULL",
+}
+
+
+def read_facts(url: DatabaseUrl) -> dict[str, Any]:
+    """Return the facts by name, with "schema" and "version_min".
+
+    Raises:
+        DefiniteError: E_DATA_DIR, the server refuses a query.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    with borrowed(url) as connection:
+        facts = {
+            name: connection.value(f"SELECT {query}", [url.schema] * query.count("?"))
+            for name, query in _FACTS.items()
+        }
+    return facts | {"schema": url.schema, "version_min": SERVER_VERSION_MIN}

@@ -1,0 +1,148 @@
+"""PostgreSQL is away, or full, while orders are under way; afterwards they go on by themselves.
+
+Run as `python tests/chaos/database_away.py --seconds 600`; `--full` needs root for a tmpfs.
+"""
+
+# ruff: noqa: T201 - a command
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+
+from raytx import connect
+from raytx.loadgen.chaos.campaign import CliDeployment
+from raytx.loadgen.chaos.disk_faults import full_disk, small_disk
+from raytx.loadgen.chaos.find_processes import Targets
+from raytx.loadgen.chaos.workload import make_workload
+from raytx.loadgen.workloads.retail import parse_lines
+from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.testing.postgres_server import PostgresServer
+
+ORDERS = 300
+WAIT_S_MAX = 120
+
+
+def raytx(command, place):
+    words = [sys.executable, "-m", "raytx.loadgen.cli", command, "--data", place.data, "--json"]
+    ended = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended
+    return json.loads(ended.stdout)
+
+
+def until(what):
+    """Repeat a call until its result is true; returns the seconds that took."""
+    began_s = time.monotonic()
+    while not what():
+        assert time.monotonic() - began_s < WAIT_S_MAX, what
+        time.sleep(0.1)
+    return round(time.monotonic() - began_s, 1)
+
+
+class Orders:
+    def __init__(self, client):
+        self.client, self.numbers = client, itertools.count()
+        self.workload = make_workload("away", 1, ORDERS, parse_lines("1-2"))
+        self.accepted, self.refused = [], []
+        for books in self.workload.seed_inputs():
+            assert client.submit("open_books", books).outcome(WAIT_S_MAX).committed
+
+    def submit(self):
+        work = self.workload.work(next(self.numbers))
+        self.accepted.append(self.client.submit(work.saga, work.input, key=work.key))
+        return self.accepted[-1]
+
+    def attempt(self, wait_s):
+        try:
+            return self.submit().outcome(wait_s).code or "COMMITTED"
+        except (RefusedForNowError, IndefiniteError) as error:
+            return error.code
+
+    def outcomes(self):
+        found = Counter()
+        for handle in self.accepted:
+            try:
+                found[handle.outcome(WAIT_S_MAX).code or "COMMITTED"] += 1
+            except RefusedForNowError:
+                self.refused.append(handle.key)
+        return found
+
+
+@contextmanager
+def stopped(server):
+    server.stop()
+    yield
+    server.start()
+
+
+def live_through(outage, seconds, place, orders):
+    targets = Targets(place.path)
+    processes = {name: targets.actor(name) for name in targets.actors()}
+    with ExitStack() as stack:
+        # Orders hold stock and wait for their payment when the outage begins
+        os.kill(processes["payment"].pid, signal.SIGSTOP)
+        for _ in range(ORDERS):
+            orders.submit()
+        until(lambda: raytx("audit", place)["open"] == ORDERS)
+        stack.enter_context(outage)
+        end_s = time.monotonic() + seconds
+        os.kill(processes["payment"].pid, signal.SIGCONT)
+        print("refused after", until(lambda: orders.attempt(0.5) == "E_UNAVAILABLE"), "s")
+        while (left_s := end_s - time.monotonic()) > 0:
+            time.sleep(min(left_s, 10))
+            assert orders.attempt(WAIT_S_MAX) == "E_UNAVAILABLE"
+        status = raytx("status", place)
+        print("status:", *(one["what"] for one in status["advice"]), sep="\n  ")
+        assert not status["healthy"]
+        assert "the database is away or full" in status["advice"][0]["what"]
+        assert {name: targets.actor(name) for name in processes} == processes, "one has restarted"
+    print(
+        "a new order committed after", until(lambda: orders.attempt(WAIT_S_MAX) == "COMMITTED"), "s"
+    )
+
+
+def check(place, orders):
+    outcomes = orders.outcomes()
+    until(lambda: raytx("audit", place)["open"] == 0)
+    audit = raytx("audit", place)
+    # So no order that was refused has begun
+    assert audit["committed"] + audit["aborted"] == outcomes.total()
+    assert (audit["committed"], audit["losses"]) == (outcomes["COMMITTED"], [])
+    restarts = [one["restarts"] for one in raytx("status", place)["actors"]]
+    print(f"audit ok: {dict(outcomes)}, {len(orders.refused)} refused; restarts {restarts}")
+    assert max(restarts) <= 1
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=600)
+    parser.add_argument("--full", action="store_true", help="fill its disk instead of stopping it")
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        disk = stack.enter_context(small_disk(100)) if options.full else ""
+        if disk:
+            disk.chmod(0o711)
+        server = stack.enter_context(PostgresServer(str(disk), fsync="off"))
+        place = place_at(server.url)
+        stack.callback(shutil.rmtree, place.path)
+        deployed = CliDeployment(place.path, "raytx.actors.shop:app", Settings())
+        stack.callback(deployed.down)
+        deployed.up()
+        orders = Orders(stack.enter_context(connect(server.url)))
+        live_through(full_disk(disk) if disk else stopped(server), options.seconds, place, orders)
+        check(place, orders)
+
+
+if __name__ == "__main__":
+    main()

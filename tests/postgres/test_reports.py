@@ -1,0 +1,125 @@
+"""What status, console, audit, doctor and chaos say about a database."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from postgres.owners import Log, Stores
+from raytx.actors.shop import app as shop
+from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
+from raytx.loadgen.chaos.run import ChaosOptions
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.admin.database_checks import examine_database, judge
+from raytx.orchestrator.admin.health import Observed, advise
+from raytx.orchestrator.console.alerts import alerts_of
+from raytx.orchestrator.console.queries import Queries
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.postgres.days import DAY_MS
+from raytx.orchestrator.storage.postgres.server_facts import read_facts
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
+from unit.console.site import FakeAgent
+
+
+def raytx(*words):
+    return CliRunner().invoke(cli, words)
+
+
+def problems(findings):
+    return {one.check: one.health for one in findings if one.health != "ok"}
+
+
+def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_installed):
+    with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
+        url = url_of_all(primary, standby)
+        with Stores(url) as stores:
+            stores.place.create_stores(shop.by_service)
+            log = stores.open(Log)
+            standby.follow(primary, synchronous=False)
+            assert "1 asynchronous" in raytx("doctor", "--data", url, "--no-ray", "--json").stdout
+            on_standby = f"{url}&target_session_attrs=standby"
+            assert "this server is one" in str(examine_database(on_standby))
+            assert "audit ok" in raytx("audit", "--data", on_standby).stdout
+            primary.hold_replication()
+            log.turn()
+            primary.stop()
+            assert problems(examine_database(url)) == {"database": "bad"}
+            standby.promote()
+            with pytest.raises(SupersededError):
+                log.tables.confirm()
+        assert "lost 1 decisions" in " ".join(raytx("audit", "--data", url).stdout.split())
+        (loss,) = json.loads(raytx("audit", "--data", url, "--json").stdout)["losses"]
+        assert loss["decisions"] == 1
+        observed = Queries(stores.place, "").observed([])
+        assert "lost 1 decisions" in str(list(alerts_of(FakeAgent().status, observed, url)))
+
+
+@pytest.mark.parametrize(
+    ("loss", "days", "severity", "text"),
+    [
+        (Loss(9, 1, 5, 3, is_counted=True), 0, "bad", "lost 3 decisions in 5"),
+        (Loss(9, 1, 5, 3, is_counted=True), 2, "warn", "lost 3 decisions in 5"),
+        (Loss(9, 1, 5, 0, is_counted=False), 0, "bad", "at least 5"),
+        (Loss(9, 1, 0, 0, is_counted=False), 0, "warn", "may have lost"),
+    ],
+)
+def test_a_loss_is_shown_for_a_week(loss, days, severity, text):
+    (advice,) = advise(Observed(actors=[], losses=[loss], now_ms=days * DAY_MS + 9))
+    assert (advice.severity, text in advice.what) == (severity, True)
+    assert advise(Observed(actors=[], losses=[loss], now_ms=8 * DAY_MS)) == []
+
+
+def test_the_doctor_needs_no_rights(postgres, postgres_url):
+    postgres.sql("CREATE ROLE visitor LOGIN CONNECTION LIMIT 5")
+    found = problems(examine_database(postgres_url.replace("postgres@", "visitor@")))
+    assert found == {
+        "rights": "bad",
+        "standby": "warn",
+        "database fsync": "bad",
+        "connections": "warn",
+    }
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({}, {}),
+        ({"version": 13}, {"postgresql": "bad"}),
+        ({"foreign_tables": 1}, {"rights": "bad"}),
+        ({"synchronous": 0}, {"standby": "bad"}),
+        ({"synchronous": 0, "may_monitor": False}, {"standby lag": "warn"}),
+        ({"lag_s": 2.0}, {"standby lag": "warn"}),
+        ({"synchronous_commit": "local"}, {"synchronous_commit": "warn"}),
+        ({"full_page_writes": False}, {"database fsync": "warn"}),
+        ({"oldest_snapshot": [50_000, "process 1"]}, {"oldest snapshot": "warn"}),
+        ({"most_dead": [200_000, 10, "turns"]}, {"dead rows": "warn"}),
+        ({"autovacuum": False}, {"dead rows": "warn"}),
+    ],
+)
+def test_each_check_finds_its_problem(postgres_url, facts, expected):
+    good = {"fsync": True, "standby_names": "*", "standbys": 1, "synchronous": 1}
+    assert problems(judge(read_facts(place_at(postgres_url).url) | good | facts)) == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("chaos --faults kill,slow-disk", "slow-disk need database files"),
+        ("chaos --disk-mb 512", "full-disk need database files"),
+        ("load --chaos faults=strace", "strace need database files"),
+        ("chaos --failovers 1", "servers of its own"),
+        ("chaos --lag-ms 5", "needs --failovers"),
+    ],
+)
+def test_chaos_refuses_what_it_cannot_do_to_a_database(postgres_url, words, text):
+    ended = raytx(*words.split(), "--data", postgres_url)
+    assert (ended.exit_code, text in " ".join(ended.output.split())) == (2, True)
+    assert not place_at(postgres_url).exists()
+
+
+def test_chaos_leaves_faults_of_files_out(postgres_url):
+    assert ChaosOptions(app="", data=place_at(postgres_url).path).kinds() == USUAL - DISK_KINDS
