@@ -109,6 +109,10 @@ class _TracedOperation(Operation):
     inner: Operation
     spans: ServiceSpans
 
+    @property
+    def asks(self) -> bool:
+        return self.inner.asks
+
     async def inquire(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:

@@ -9,9 +9,12 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from pydantic import BaseModel
 
+from raytx import FaultSettings
 from raytx.actors.runtime.batch import Outcome, Work
+from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.operation import bind_operations
 from raytx.actors.runtime.tracing import ServiceSpans, open_service_spans
+from raytx.actors.shop import app
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.trace_context import span_id_of
 from raytx.orchestrator.errors import DefiniteError
@@ -192,3 +195,8 @@ def test_the_current_span_is_the_parent_of_a_submit() -> None:
     )
     with trace.use_span(trace.NonRecordingSpan(context)):
         assert current_traceparent() == f"00-{TRACE}-00f067aa0ba902b7-01"
+
+
+def test_simulated_latency_stays_with_tracing(spans):
+    slow = FaultyService(app.by_service["inventory"].bound, FaultSettings(latency_ms=5), 1).bound
+    assert all(operation.asks for operation in spans.within(slow).values())
