@@ -80,6 +80,8 @@ class Service:
     # How long a call to the outside may take, in ms: `ask_x` or an `async def` method. So long a
     # request may also be under way to a provider after it was given up.
     call_ms_max: int = CALL_MS_MAX
+    # See `Participant`
+    has_own_tables = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)

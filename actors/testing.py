@@ -14,7 +14,12 @@ from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import decode_plain, describe, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
+from raytx.orchestrator.runtime.participant import (
+    NOT_IN_MEMORY,
+    LedgerRow,
+    ServiceAudit,
+    refuse_own_tables,
+)
 
 # The message of an operation that is run, by the state that it leads to
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
@@ -39,6 +44,7 @@ class ServiceBench:
     """
 
     def __init__(self, service: Service) -> None:
+        self._check(service)
         self.service = service
         self.state = PlainState()
         self.rows: dict[tuple[str, str], LedgerRow] = {}
@@ -109,6 +115,9 @@ class ServiceBench:
         return self.service.audit(
             self.state, iter([self.rows[key] for key in sorted(self.rows)]), **options
         )
+
+    def _check(self, service: Service) -> None:
+        refuse_own_tables([service], NOT_IN_MEMORY)
 
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         if (transaction, name) in self.rows:

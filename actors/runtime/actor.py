@@ -44,7 +44,7 @@ from raytx.orchestrator.core.messages import (
 from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.core.settings import FaultSettings, Transport
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.batching import BATCH_MAX, BatchingServer
+from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
 from raytx.orchestrator.runtime.app import load_app
@@ -115,13 +115,13 @@ class ServiceProcess(Process):
             DefiniteError: E_CONFIG: the app cannot be imported, or has no such service, or that
                 lacks a setting.
         """
-        found = _load_service(spec)
+        found = load_service(spec)
         found.check_settings()
         return cast("BoundService", found).bound
 
     def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
         """Return the service's queries by name; the errors are those of `load_operations`."""
-        return cast("BoundService", _load_service(spec)).bound_queries
+        return cast("BoundService", load_service(spec)).bound_queries
 
     def open_store(self, spec: ParticipantSpec) -> Store:
         """Open the service's database as its new owner.
@@ -131,6 +131,16 @@ class ServiceProcess(Process):
             DefiniteError: the database is refused.
         """
         return Store(place_at(spec.data_dir).open_service(spec.name, spec.run))
+
+    def make_runner(
+        self,
+        spec: ParticipantSpec,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider,
+    ) -> BatchRunner:
+        """Make what runs the service's batches."""
+        return BatchRunner(spec.name, operations, store, provider)
 
     def make_call_thread(self, service: str) -> CallThread:
         """Make the thread that runs the service's calls to the outside."""
@@ -293,9 +303,8 @@ class ServiceActor(Actor):
             operations = self._trace(self._settings.tracing, operations)
         policy = self._settings.flow_control().breaker
         provider = Provider(self._spec.name, policy, self._monotonic_s)
-        self._runner, held = await self._writer.result(
-            partial(_recover, self._spec.name, operations, self._store, provider)
-        )
+        making = partial(self._process.make_runner, self._spec, operations, self._store, provider)
+        self._runner, held = await self._writer.result(lambda: (making(), self._store.open_keys()))
         thread = self._process.make_call_thread(self._spec.name)
         self._async_calls = AsyncCalls(
             self._spec.name,
@@ -363,9 +372,9 @@ class ServiceActor(Actor):
         works = self._pending
         self._pending = []
         # Commits and rollbacks first, so that new work cannot fill the batch
-        if len(works) > BATCH_MAX:
+        if len(works) > (most := self._runner.batch_max):
             ordered = finish_first(works)
-            works, self._pending = ordered[:BATCH_MAX], ordered[BATCH_MAX:]
+            works, self._pending = ordered[:most], ordered[most:]
         self._batch, self._reported = works, 0
         self._running = self._server.busy = True
         self._active.set()
@@ -617,7 +626,8 @@ class ServiceActor(Actor):
         )
 
 
-def _load_service(spec: ParticipantSpec) -> Participant:
+def load_service(spec: ParticipantSpec) -> Participant:
+    """Import the app, and return the service; raises E_CONFIG where it has none of this name."""
     found = load_app(spec.app).by_service.get(spec.name)
     if found is None:
         raise DefiniteError(ErrorCode.CONFIG, f"app {spec.app!r} has no service {spec.name!r}")
@@ -636,12 +646,6 @@ def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:
         return opening(), ""
     except OSError as error:
         return None, str(error)
-
-
-def _recover(
-    service: str, operations: Mapping[str, Operation], store: Store, provider: Provider
-) -> tuple[BatchRunner, list[Key]]:
-    return BatchRunner(service, operations, store, provider), store.open_keys()
 
 
 def _encode_replies(replies: list[Reply], session: str = "") -> bytes:

@@ -32,6 +32,7 @@ from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
+from raytx.orchestrator.rpc.batching import BATCH_MAX
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.user_code import describe_failure, is_app_error, traceback_end
@@ -120,7 +121,10 @@ class BatchRunner:
 
     Attributes:
         fence: the highest epochs seen.
+        batch_max: how many messages a batch should have at most.
     """
+
+    batch_max = BATCH_MAX
 
     def __init__(
         self,
@@ -132,6 +136,7 @@ class BatchRunner:
         self.fence = Fence(store.epochs())
         self._service, self._operations, self._store = service, operations, store
         self._provider = provider
+        self._state_of: Callable[[BatchState], OperationState] = OperationState
         self._outcomes: list[Outcome] = []
         # Row, request (None where a handler may have changed it) and result of prepared steps
         self._prepared: LruCache[Key, tuple[Row, BaseModel | None, BaseModel | None] | None]
@@ -278,7 +283,7 @@ class BatchRunner:
             return self._call_first(work, operation, row, batch)
         if operation.is_async:
             return _vote_outside(work, operation, batch)
-        state = OperationState(batch.state)
+        state = self._state_of(batch.state)
         result = operation.start(command, state, request, work.answer)
         if isinstance(result, NotYet):
             return _not_yet(command, result)
@@ -330,7 +335,7 @@ class BatchRunner:
             return ledger.answer(command, Status.NO, *error.args)
         if operation.asks and work.answer is UNASKED:
             return None
-        state = OperationState(batch.state)
+        state = self._state_of(batch.state)
         result = operation.start(command, state, request, work.answer)
         if isinstance(result, NotYet):
             return _not_yet(command, result)
@@ -346,7 +351,7 @@ class BatchRunner:
         operation = self._operation_of(row)
         if operation.is_async:
             return self._finish_outside(work, row, batch)
-        state = OperationState(batch.state)
+        state = self._state_of(batch.state)
         operation.finish(work.command, state, *self._request_and_result(operation, row))
         state.merge()
         return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
@@ -384,7 +389,7 @@ class BatchRunner:
         if work.answer is UNASKED:
             batch.wait(replace(work, call=call))
             return None
-        state = OperationState(batch.state)
+        state = self._state_of(batch.state)
         request = operation.read_stored_request(row.request)
         result = operation.start(call, state, request, work.answer)
         if isinstance(result, NotYet):

@@ -53,7 +53,11 @@ def check_replay(
     """
     for name, ledger in ledgers.items():
         service = app.by_service[name]
-        if not isinstance(service, Service) or any(
+        if service.has_own_tables:
+            report.left_out.append(
+                f"replay of {name}: its state is in tables of its own, which only its audit checks"
+            )
+        elif not isinstance(service, Service) or any(
             operation.asks for operation in service.bound.values()
         ):
             report.left_out.append(

@@ -188,6 +188,11 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
         report = audit_snapshots(app, earlier, ledgers, later, progress)
     report.left_out += [f"service {name!r}: it has no database yet" for name in sorted(absent)]
     report.losses = place.losses()
+    report.left_out += [
+        f"service {one.name!r}: its own tables are not in a data directory"
+        for one in app.services
+        if one.has_own_tables and not place.is_shared
+    ]
     return report
 
 

@@ -50,7 +50,11 @@ from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.input_fields import fields_of
-from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.runtime.participant import (
+    NOT_ON_A_DIRECTORY,
+    ParticipantSpec,
+    refuse_own_tables,
+)
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import (
@@ -240,6 +244,8 @@ def start_deployment(
     app = import_app(app_path, import_path())
     for service in app.services:
         service.check_settings()
+    if not place.is_shared:
+        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
     check_faults(settings.faults if settings else (), app)
     warnings = place.check_location()
     place.prepare()

@@ -25,6 +25,7 @@ from raytx.orchestrator import (
 if TYPE_CHECKING:
     from raytx.actors.http_service import HttpService
     from raytx.actors.service import Call, NotYet, Refused, Service, State
+    from raytx.actors.sql_service import SqlService
     from raytx.orchestrator import Client, Handle, Outcome, OutcomeKind, QueryHandle, connect
     from raytx.orchestrator.admin.operator import Operator
     from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -57,6 +58,7 @@ __all__ = [
     "Service",
     "ServiceAudit",
     "Settings",
+    "SqlService",
     "State",
     "Step",
     "TransactionQuery",
@@ -71,6 +73,7 @@ _LATER = {
     ),
     **dict.fromkeys(("Call", "NotYet", "Refused", "Service", "State"), "raytx.actors.service"),
     "HttpService": "raytx.actors.http_service",
+    "SqlService": "raytx.actors.sql_service",
     "Operator": "raytx.orchestrator.admin.operator",
     "TransactionQuery": "raytx.orchestrator.transaction_log.queries",
 }

@@ -1,5 +1,6 @@
 """Tests for your own sagas and services, without Ray and within seconds."""
 
+from raytx.actors.sql_testing import SqlServiceBench
 from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.testing import (
     ContractReport,
@@ -30,6 +31,7 @@ __all__ = [
     "Scenario",
     "ServiceBench",
     "Simulator",
+    "SqlServiceBench",
     "SweepReport",
     "Workload",
     "check_app",

@@ -5,13 +5,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 from pydantic import BaseModel
 
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.tables import Snapshot
+
+# Consequences for `refuse_own_tables`
+NOT_ON_A_DIRECTORY = (
+    "it cannot run on a data directory: name the database of these tables, --data postgresql://..."
+)
+NOT_IN_MEMORY = (
+    "it cannot run in memory: test it with raytx.testing.SqlServiceBench(service, url), and its "
+    "saga with `raytx load --workload MODULE:SAGA --data postgresql://...`"
+)
 
 
 class LedgerRow(msgspec.Struct, frozen=True):
@@ -83,6 +93,8 @@ class Participant(Protocol):
     """What a deployment needs to know of a service; `actors.Service` implements it."""
 
     name: str
+    # Whether its state is in the app's own tables in PostgreSQL, and not in its store
+    has_own_tables: bool
 
     def operations(self) -> Mapping[str, bool]:
         """Return the operations by name: True for those that prepare, False for performs.
@@ -110,6 +122,21 @@ class Participant(Protocol):
 
     def local_history(self, journal: Journal) -> Iterator[StepState]:
         """Yield every state that any step had in a journal, in the order of writing."""
+
+
+def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None:
+    """Refuse a `SqlService` where its tables cannot be.
+
+    Raises:
+        DefiniteError: E_CONFIG, naming the service; the message ends with the consequence.
+    """
+    for service in services:
+        if service.has_own_tables:
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"service {service.name!r} is a SqlService, with tables of its own in PostgreSQL, "
+                f"so {consequence}",
+            )
 
 
 class ParticipantSpec(msgspec.Struct, frozen=True):

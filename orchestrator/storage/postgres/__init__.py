@@ -4,6 +4,7 @@
 - `schema.py`: the tables.
 - `tables.py`: an owner's turns, each one call that claims a number; `turn_function.py` is that
   call, `log_tables.py` and `service_tables.py` say what it writes.
+- `app_tables.py`, `app_transaction.py`: turns in which a `SqlService` writes its own tables.
 - `histories.py`: what happens after a failover or a restore.
 - `days.py`: partitions, and how they expire.
 - `connection.py`, `snapshot.py`: queries, and the readers.

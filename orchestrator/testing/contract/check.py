@@ -14,7 +14,7 @@ from typing import Any
 from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, refuse_own_tables
 from raytx.orchestrator.testing.contract.conflicting_requests import ConflictingRequests
 from raytx.orchestrator.testing.contract.harness import ContractHarness, Sample, SideEffectCheck
 from raytx.orchestrator.testing.contract.queries import check_query, sample_queries
@@ -54,6 +54,7 @@ def check_app(
     Raises:
         DefiniteError: E_SAGA_DEFINITION where an example or the opening is wrong.
     """
+    refuse_own_tables(app.services, NOT_IN_MEMORY)
     recording = record(app, examples)
     return [
         _Check(
@@ -98,6 +99,7 @@ def check_service(
     Raises:
         ValueError: an operation is unknown, or the opening is refused.
     """
+    refuse_own_tables([service], NOT_IN_MEMORY)
     prepares = service.operations()
     queries = {f"query_{name}": name for name in service.models_of_queries()}
     asked = {

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options
@@ -169,6 +170,7 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
         app: services and sagas.
         on_disk: whether to use real databases on simulated disks instead of journals in memory.
     """
+    refuse_own_tables(app.services, NOT_IN_MEMORY)
     initial: InitialState = empty_journals(app)
     if on_disk:
         # Needs APSW, which only the extra `test` installs.

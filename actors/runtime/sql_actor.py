@@ -1,0 +1,256 @@
+"""The actor of a `SqlService`: a batch is one transaction of PostgreSQL, a step one savepoint."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from dataclasses import replace
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from raytx.actors.runtime.actor import OwnerPort, ServiceActor, ServiceProcess, load_service
+from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
+from raytx.actors.runtime.ledger import Key, answer
+from raytx.actors.runtime.query import bind_queries
+from raytx.actors.runtime.query_server import QUERY_S_MAX
+from raytx.actors.runtime.state import BatchState, OperationState
+from raytx.actors.runtime.store import Retention, Store
+from raytx.orchestrator.core.messages import Reply, Status
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.app_tables import AppTables
+from raytx.orchestrator.storage.postgres.app_transaction import (
+    AppTransaction,
+    Timeouts,
+    TransactionLostError,
+    TransactionMisusedError,
+    is_conflict,
+)
+from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
+from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.storage.tables import service_kind
+from raytx.orchestrator.user_code import describe_failure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from raytx.actors.runtime.operation import Operation
+    from raytx.actors.runtime.provider import Provider
+    from raytx.actors.runtime.query import Query
+    from raytx.orchestrator.runtime.participant import ParticipantSpec
+
+# After a step has waited for a lock in vain, no step waits for so many times `lock_timeout_ms`
+NO_WAIT_FACTOR: Final = 10
+# The shortest `lock_timeout`: 0 turns it off
+NO_WAIT_MS: Final = 1
+# A step during which the connection is lost so often is taken for the cause
+LOSSES_MAX: Final = 2
+# The server ends a query's statement before the query's time limit has to close the connection
+QUERY_STATEMENT_MS_MAX: Final = int(QUERY_S_MAX * 900)
+
+
+class SqlLimits(Protocol):
+    """The class attributes of a `SqlService`."""
+
+    name: str
+    lock_timeout_ms: int
+    statement_timeout_ms: int
+    batch_max: int
+
+
+class SqlServiceActor(ServiceActor):
+    """Runs one `SqlService`; see `ServiceActor`."""
+
+    def __init__(self, spec: ParticipantSpec, owner: OwnerPort | None = None) -> None:
+        super().__init__(spec, owner, SqlServiceProcess())
+
+
+class SqlServiceProcess(ServiceProcess):
+    """Gives handlers and queries a connection where others get the state."""
+
+    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
+        """See `ServiceProcess`."""
+        return with_connection(super().load_operations(spec))
+
+    def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
+        """See `ServiceProcess`; the store is open."""
+        return queries_on(self._tables, _limits_of(spec))
+
+    def open_store(self, spec: ParticipantSpec) -> Store:
+        """See `ServiceProcess`."""
+        url = find_url(spec.data_dir)
+        assert url is not None
+        self._tables = AppTables(url, service_kind(spec.name), spec.run)
+        return Store(self._tables)
+
+    def make_runner(
+        self,
+        spec: ParticipantSpec,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider,
+    ) -> BatchRunner:
+        """See `ServiceProcess`."""
+        return SqlBatchRunner(_limits_of(spec), operations, store, provider)
+
+
+class SqlBatchRunner(BatchRunner):
+    """Runs the batches of a `SqlService`.
+
+    Args:
+        service: has the limits.
+        operations: from `with_connection`; tracing and simulated failures may wrap them.
+        store: on `AppTables`.
+        provider: see `BatchRunner`.
+    """
+
+    def __init__(
+        self,
+        service: SqlLimits,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider | None = None,
+    ) -> None:
+        super().__init__(service.name, operations, store, provider)
+        self.batch_max, self._state_of = service.batch_max, self._new_savepoint
+        self._tables = cast("AppTables", store.tables)
+        self._usual = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+        # When the batch began, and when steps do not wait for locks; Unix ms
+        self._now_ms, self._no_wait_ms = 0, range(0)
+        self._savepoint: _Savepoint | None = None
+        # The steps of this batch during which its transaction was lost, and those that are left out
+        self._losses: Counter[Key] = Counter()
+        self._left_out: dict[Key, Reply] = {}
+
+    def run(
+        self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
+    ) -> list[Outcome]:
+        """See `BatchRunner`; a batch whose transaction is lost runs again."""
+        works, pause_s = list(works), 0.0
+        self._now_ms, self._losses, self._left_out = now_ms, Counter(), {}
+        while True:
+            blamed = self._losses.total()
+            try:
+                return super().run(works, retention, now_ms, admitting=admitting)
+            except TransactionLostError:
+                self._store.rollback()
+            if self._losses.total() == blamed:
+                # The commit failed, as it does for as long as the server's disk is full
+                time.sleep(pause_s)
+                pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
+            self.reload_epochs()
+
+    def _handle(self, work: Work, batch: Any, runs: Any) -> Reply | None:
+        command = work.command
+        key = (command.transaction, command.step)
+        if failed := self._left_out.get(key):
+            return answer(command, failed.status, failed.code, failed.message)
+        try:
+            reply = super()._handle(work, batch, runs)
+            self._undo_unless_kept()
+        except TransactionLostError as error:
+            self._losses[key] += 1
+            if self._losses[key] >= LOSSES_MAX or isinstance(error, TransactionMisusedError):
+                text = f"the {command.kind.name.lower()} of step {command.step!r} {error}"
+                self._left_out[key] = super()._failed(work, type(error)(text))
+            raise
+        finally:
+            self._savepoint = None
+        return reply
+
+    def _new_savepoint(self, batch: BatchState) -> OperationState:
+        self._savepoint = _Savepoint(batch, partial(self._tables.transaction, self._timeouts()))
+        return self._savepoint
+
+    def _undo_unless_kept(self) -> None:
+        savepoint = self._savepoint
+        if savepoint is None or savepoint.unsettled is None:
+            return
+        # By the time, since the handler may have caught the error
+        if (time.monotonic() - savepoint.began_s) * 1_000 >= self._usual.lock_ms:
+            self._stop_waiting()
+        savepoint.unsettled.timeouts = self._timeouts()
+        savepoint.unsettled.undo()
+
+    def _failed(self, work: Work, error: BaseException) -> Reply:
+        if is_conflict(error):
+            if self._now_ms in self._no_wait_ms:
+                # The first of them is in the event log
+                text = describe_failure(error)
+                return answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, text)
+            self._stop_waiting()
+        return super()._failed(work, error)
+
+    def _stop_waiting(self) -> None:
+        self._no_wait_ms = range(self._now_ms, self._now_ms + NO_WAIT_FACTOR * self._usual.lock_ms)
+
+    def _timeouts(self) -> Timeouts:
+        waits = self._now_ms not in self._no_wait_ms
+        return self._usual if waits else self._usual._replace(lock_ms=NO_WAIT_MS)
+
+
+def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]:
+    """The operations of a `SqlService` as `SqlBatchRunner` calls them."""
+    return {
+        name: one
+        if one.is_async
+        else replace(
+            one,
+            run=partial(_in_savepoint, one.run),
+            commit=one.commit and partial(_in_savepoint, one.commit),
+            rollback=one.rollback and partial(_in_savepoint, one.rollback),
+        )
+        for name, one in operations.items()
+    }
+
+
+def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
+    """The queries of a `SqlService`; each gets a read-only transaction instead of the state."""
+    statement_ms = min(service.statement_timeout_ms, QUERY_STATEMENT_MS_MAX)
+    timeouts = Timeouts(service.lock_timeout_ms, statement_ms)
+
+    def bind(query: Query) -> Query:
+        @wraps(query.run)
+        def run(_state: object, request: object) -> Any:
+            try:
+                return tables.read(timeouts, query.run, request)
+            except TransactionLostError as error:
+                # The client asks again
+                raise DefiniteError(ErrorCode.NOT_READY, f"query_{query.name} {error}") from None
+
+        return replace(query, run=run)
+
+    queries = bind_queries(service)
+    queries.update({name: bind(query) for name, query in queries.items()})
+    return queries
+
+
+class _Savepoint(OperationState):
+    """Takes the place of one step's state.
+
+    Attributes:
+        unsettled: the transaction, from the call of a handler until its writes are kept.
+        began_s: when that handler was called, monotonic.
+    """
+
+    def __init__(self, batch: BatchState, transaction: Callable[[], AppTransaction]) -> None:
+        super().__init__(batch)
+        self._transaction = transaction
+        self.unsettled: AppTransaction | None = None
+        self.began_s = 0.0
+
+    def call(self, handler: Callable[..., Any], *arguments: Any) -> Any:
+        self.unsettled, self.began_s = self._transaction(), time.monotonic()
+        return self.unsettled.call(handler, *arguments)
+
+    def merge(self) -> None:
+        if self.unsettled is not None:
+            self.unsettled.keep()
+            self.unsettled = None
+
+
+def _in_savepoint(handler: Callable[..., Any], savepoint: _Savepoint, *arguments: Any) -> Any:
+    return savepoint.call(handler, *arguments)
+
+
+def _limits_of(spec: ParticipantSpec) -> SqlLimits:
+    return cast("SqlLimits", load_service(spec))

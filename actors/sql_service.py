@@ -1,0 +1,96 @@
+"""`SqlService`: a service whose state is in the app's own tables in PostgreSQL."""
+
+# ruff: noqa: PLC0415 - psycopg is an extra
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raytx.actors.runtime.handlers import definition_error
+from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.service import Service
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
+from raytx.orchestrator.storage.tables import Snapshot
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+# With more subtransactions in one transaction, PostgreSQL slows down the reads of all sessions
+SUBTRANSACTIONS_MAX: Final = 64
+TIMEOUT_MS_MAX: Final = 3_600_000
+
+
+class SqlService(Service):
+    """Base class of a service on the app's own tables, in the database of the deployment.
+
+    It has the methods of a `Service`, with a psycopg connection in the place of the state. A
+    handler runs in a savepoint of the transaction that writes its ledger row, so that its writes
+    take effect exactly once. They are undone if it raises, or returns `Refused` or `NotYet`. It may
+    be called again then, and after a lost connection. It must not commit or roll back.
+
+    Queries and the audit get a connection that only reads.
+
+    Attributes:
+        lock_timeout_ms: how long a statement waits for a lock; then its step is retried later.
+        statement_timeout_ms: how long a statement may take; likewise.
+        batch_max: how many steps share a transaction, and hold their locks until its end.
+
+    Raises:
+        DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.
+    """
+
+    has_own_tables = True
+    # Below PostgreSQL's `deadlock_timeout`, so that the step gives way and not the other program
+    lock_timeout_ms: int = 500
+    statement_timeout_ms: int = 5_000
+    # Leaves each handler one savepoint of its own
+    batch_max: int = SUBTRANSACTIONS_MAX // 2
+
+    def __init__(self) -> None:
+        super().__init__()
+        for name in ("lock_timeout", "statement_timeout"):
+            if hasattr(self, name):
+                raise definition_error(type(self), name, f"has no unit: write {name}_ms")
+        _check_limit(self, "batch_max", SUBTRANSACTIONS_MAX)
+        _check_limit(self, "statement_timeout_ms", TIMEOUT_MS_MAX)
+        _check_limit(self, "lock_timeout_ms", TIMEOUT_MS_MAX)
+        if self.lock_timeout_ms >= self.statement_timeout_ms:
+            problem = f"must be below statement_timeout_ms; got {self.lock_timeout_ms}"
+            raise definition_error(type(self), "lock_timeout_ms", problem)
+
+    def audit(
+        self,
+        db: Any,  # noqa: ARG002 - for subclasses
+        rows: Iterable[LedgerRow],  # noqa: ARG002 - for subclasses
+        *,
+        purged: bool = False,  # noqa: ARG002 - for subclasses
+    ) -> ServiceAudit:
+        """See `Service.audit`; `db` shows the app's tables in the snapshot of `rows`."""
+        return ServiceAudit({}, [])
+
+    def actor_class(self) -> type:
+        """The class that runs as the service's Ray actor."""
+        from raytx.actors.runtime.sql_actor import SqlServiceActor
+
+        return SqlServiceActor
+
+    def reader(self, snapshot: Snapshot) -> LedgerReader:
+        """Read a snapshot of the service's ledger; a copy in a directory lacks the app's tables."""
+        from raytx.orchestrator.storage.postgres.app_transaction import call_on_snapshot
+        from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
+
+        if not isinstance(snapshot, PostgresSnapshot):
+            return StoreReader(snapshot)
+
+        def audit(_state: object, rows: Iterable[LedgerRow], *, purged: bool) -> ServiceAudit:
+            return call_on_snapshot(snapshot, lambda db: self.audit(db, rows, purged=purged))
+
+        return StoreReader(snapshot, audit)
+
+
+def _check_limit(service: SqlService, name: str, highest: int) -> None:
+    value: object = getattr(service, name)
+    if type(value) is not int or not 1 <= value <= highest:
+        problem = f"must be a whole number from 1 to {highest}; got {value!r}"
+        raise definition_error(type(service), name, problem)

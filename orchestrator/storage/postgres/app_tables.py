@@ -1,0 +1,154 @@
+"""A service's tables whose turns also write the app's own tables, in the same transaction.
+
+The first handler of a turn begins the transaction, which claims the turn's number before anything
+else. Such a turn cannot be sent again. After a lost connection the claim shows whether it was
+committed; if not, `TransactionLostError` tells the caller to run the handlers again.
+"""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+
+import psycopg
+
+from raytx.orchestrator.storage.postgres.app_transaction import (
+    READ_ONLY,
+    ROLLBACK,
+    AppTransaction,
+    Timeouts,
+    TransactionLostError,
+)
+from raytx.orchestrator.storage.postgres.connection import Connection
+from raytx.orchestrator.storage.postgres.days import create_day
+from raytx.orchestrator.storage.postgres.schema import find_store
+from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+T = TypeVar("T")
+
+# Statements that restore the session's settings: all, and those that end a dead owner's session
+_SETTINGS: Final = """
+SELECT 'SELECT ' || string_agg(one, ', '),
+    'SELECT ' || string_agg(one, ', ') FILTER (WHERE name ~ '^(tcp|idle)_')
+FROM pg_settings, format('set_config(%L, %L, false)', name, setting) one
+WHERE source = 'session' AND name !~ '^transaction_(isolation|read_only|deferrable)'"""
+# It excludes nobody: it shows a successor which session has a turn open
+_MARK: Final = "pg_advisory_xact_lock_shared('turns'::regclass::oid::int, {store})"
+_END_MARKED: Final = """
+SELECT pg_terminate_backend(pid) FROM pg_locks
+WHERE locktype = 'advisory' AND classid = 'turns'::regclass AND objid::bigint = ? AND objsubid = 2
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND (SELECT run FROM deployment) IN ('', ?)"""
+
+
+class AppTables(PostgresServiceTables):
+    """A service's tables and the app's own, open for their owner."""
+
+    _transaction: AppTransaction | None = None
+    # Whether the session may have the app's settings or its transaction
+    _is_lent = False
+
+    def transaction(self, timeouts: Timeouts) -> AppTransaction:
+        """The transaction of this turn; the first call begins it, after the turn's own reads."""
+        if self._transaction is None:
+            first = f"{self._claim_statement()}, {_MARK.format(store=self._store.number)}"
+            self._transaction = self._lend(timeouts, first=first)
+        return self._transaction
+
+    def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+        """Call the app's code between two turns, in a read-only transaction with one snapshot.
+
+        Raises:
+            TransactionLostError: the connection was lost.
+        """
+        transaction = self._lend(timeouts, mode=READ_ONLY)
+        try:
+            return transaction.call(query, *arguments)
+        except psycopg.Error:
+            if transaction.connection.driver.closed:
+                raise TransactionLostError("lost its connection") from None
+            raise
+        finally:
+            self._take_back(transaction)
+
+    def rollback(self) -> None:
+        super().rollback()
+        transaction, self._transaction = self._transaction, None
+        if transaction is not None:
+            self._take_back(transaction)
+
+    def _lend(self, timeouts: Timeouts, **options: str) -> AppTransaction:
+        def begin(connection: Connection) -> AppTransaction:
+            self._is_lent = True
+            return AppTransaction(connection, timeouts, self._kept_settings, **options)
+
+        return self._call(begin)
+
+    def _take_back(self, transaction: AppTransaction) -> None:
+        transaction.rollback()
+        self._is_lent = transaction.connection.driver.closed
+
+    def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
+        transaction, self._transaction = self._transaction, None
+        if transaction is None:
+            super()._send_turn(days, decisions, arguments)
+            return
+
+        def commit(connection: Connection) -> bool:
+            if connection is not transaction.connection:
+                return self._was_committed(connection)
+            # The turn's function claims the number itself; others wait for this transaction anyway
+            transaction.finish(
+                f"{self._own_settings}; DELETE FROM turns "  # noqa: S608 - numbers
+                f"WHERE store = {self._store.number} AND number = {self._turn + 1}"
+            )
+            for day in days:
+                create_day(connection, self._store, day)
+            connection.rows(self._function.call, [*self._claim(decisions), *arguments])
+            connection.script("COMMIT")
+            return True
+
+        self._is_lent = False
+        if not self._call(commit):
+            raise TransactionLostError("was not committed")
+        self._days.update(days)
+
+    def _was_committed(self, connection: Connection) -> bool:
+        """Claim the number again, which waits for the transaction that has claimed it."""
+        connection.script("BEGIN")
+        is_free = connection.value(self._claim_statement())
+        connection.script("ROLLBACK" if is_free else "COMMIT")
+        return not is_free
+
+    def _claim_statement(self) -> str:
+        return f"SELECT claim({', '.join(map(str, self._claim(self._decisions)))})"
+
+    def _take_over(self, connection: Connection, run: str) -> None:
+        # A frozen predecessor holds its claim and the app's rows. That of another role keeps them
+        # until `idle_in_transaction_session_timeout`.
+        store = find_store(connection, self._url, self._kind)
+        with suppress(psycopg.errors.InsufficientPrivilege):
+            connection.rows(_END_MARKED, [store.number, run])
+        super()._take_over(connection, run)
+
+    def _give_up(self, connection: Connection) -> NoReturn:
+        # The claim that was refused has left a failed transaction
+        connection.script(ROLLBACK)
+        super()._give_up(connection)
+
+    def _attempt(self, work: Callable[[Connection], T]) -> T:
+        # Also where a query's time limit has interrupted `read`, at any line
+        if self._is_lent:
+            self._disconnect()
+            self._is_lent = False
+        return super()._attempt(work)
+
+    def _connect(self) -> Connection:
+        connection = super()._connect()
+        ((self._own_settings, self._kept_settings),) = connection.rows(_SETTINGS)
+        return connection

@@ -1,0 +1,539 @@
+"""A `SqlService` on a real server: each step changes the app's tables once, whatever others do."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from decimal import Decimal
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import Connection
+from psycopg.rows import dict_row
+from pydantic import BaseModel
+
+from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
+from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit, SqlService
+from raytx.actors.runtime import batch
+from raytx.actors.runtime.batch import Work, run_batch
+from raytx.actors.runtime.fault_injection import FaultyService
+from raytx.actors.runtime.sql_actor import SqlBatchRunner, queries_on, with_connection
+from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.time_limit import TookTooLongError
+from raytx.orchestrator.core.ids import make_id
+from raytx.orchestrator.core.messages import Command, Kind, Status
+from raytx.orchestrator.deploy.deployment import start_deployment
+from raytx.orchestrator.limits import RESULT_BYTES_MAX
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.app_tables import AppTables
+from raytx.orchestrator.storage.postgres.days import DAY_MS
+from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.testing.postgres_server import PostgresServer
+from raytx.orchestrator.testing.run_all import Plan, run_all
+from raytx.orchestrator.values.codec import decode_plain, encode_plain
+from raytx.testing import ServiceBench, SqlServiceBench, check_service
+from sql_example import FILES, own_tables
+
+NOW_MS = 1_800_000_000_000
+YES, NO, ACK, ERROR = Status.YES, Status.NO, Status.ACK, Status.ERROR
+CUTS = int(os.environ.get("RAYTX_TEST_CUTS", "40"))
+PLACES_OF_CUTS = list(itertools.product([TO_SERVER, TO_CLIENT], [False, True]))
+PRIVATE = "Ada Lovelace"
+# No key on `effects`, so that a step that ran twice shows
+TABLES = """
+CREATE TABLE effects (number int, part text);
+CREATE TABLE people (name text PRIMARY KEY);
+CREATE TABLE pets (owner text REFERENCES people DEFERRABLE INITIALLY DEFERRED);
+INSERT INTO people VALUES ('Ada Lovelace'), ('Grace')"""
+LOCK = "SELECT FROM people WHERE name = 'Grace' FOR UPDATE"
+DUPLICATE = "INSERT INTO people VALUES ('Ada Lovelace')"
+ORPHAN = "INSERT INTO pets VALUES ('Ada Lovelace jr')"
+DISCONNECT = "SELECT pg_terminate_backend(pg_backend_pid())"
+
+
+class Job(BaseModel):
+    number: int
+
+
+class Done(BaseModel):
+    text: str = ""
+
+
+class Scripted(SqlService):
+    """Each handler writes its effect, then does what the test has planned for its number."""
+
+    name = "scripted"
+
+    def __init__(self, **limits: Any) -> None:
+        vars(self).update(limits)
+        super().__init__()
+        self.plans: dict[int, str | Callable[[Connection], Any]] = {}
+        self.calls = 0
+
+    def prepare_x(self, db: Connection, request: Job) -> Done | Refused | NotYet:
+        return self._write(db, request, "prepare")
+
+    def commit_x(self, db: Connection, request: Job, result: Done) -> None:
+        self._write(db, request, "commit")
+
+    def rollback_x(self, db: Connection, request: Job, result: Done) -> None:
+        self._write(db, request, "rollback")
+
+    def perform_y(self, db: Connection, request: Job) -> Done | Refused:
+        return self._write(db, request, "perform")
+
+    async def ask_z(self, request: Job) -> str:
+        return "asked"
+
+    def prepare_z(self, db: Connection, request: Job, answer: str) -> Done:
+        return self._write(db, request, answer)
+
+    commit_z, rollback_z = commit_x, rollback_x
+
+    def query_q(self, db: Connection, request: Job) -> Done:
+        return self._follow(db, request)
+
+    def audit(self, db, rows, *, purged=False) -> ServiceAudit:
+        self._follow(db, Job(number=-1))
+        (effects,), steps = db.execute("SELECT count(*) FROM effects").fetchone(), len(list(rows))
+        return ServiceAudit({"steps": steps}, [] if effects == steps else [f"{effects} effects"])
+
+    def _write(self, db: Connection, request: Job, part: str) -> Any:
+        self.calls += 1
+        db.execute("INSERT INTO effects VALUES (%s, %s)", [request.number, part])
+        return self._follow(db, request)
+
+    def _follow(self, db: Connection, request: Job) -> Any:
+        plan = self.plans.get(request.number, "")
+        found = plan(db) if callable(plan) else plan and db.execute(plan)
+        return found if isinstance(found, Done | Refused | NotYet) else Done()
+
+
+def work(number, kind=Kind.PREPARE, operation="x", day=0, **more) -> Work:
+    txn, request = make_id(NOW_MS + day * DAY_MS, 0, 1, number), encode_plain({"number": number})
+    return Work(Command(txn, "step", kind, 1, 1, operation, request), "shard", **more)
+
+
+class Owner:
+    """What one process of the service has."""
+
+    def __init__(self, data: str, faults: FaultSettings | None = None, **limits: int) -> None:
+        self.service = Scripted(**limits)
+        self.plans = self.service.plans
+        self.store = Store(AppTables(find_url(data), "service/scripted", "run"))
+        operations = with_connection(self.service.bound)
+        if faults:
+            operations = FaultyService(operations, faults, 1).bound
+        self.runner = SqlBatchRunner(self.service, operations, self.store)
+
+    def run(self, *steps: int | Work, now_ms: int = NOW_MS) -> list[Status | None]:
+        works = [work(one) if isinstance(one, int) else one for one in steps]
+        outcomes = run_batch(self.runner, self.store, works, Retention(), now_ms)
+        self.replies = [outcome.reply for outcome in outcomes]
+        return [reply and reply.status for reply in self.replies]
+
+    def query(self, plan) -> str:
+        self.plans[0] = plan
+        query = queries_on(self.store.tables, self.service)["q"]
+        return decode_plain(query.reply(None, encode_plain({"number": 0})))["text"]
+
+
+class Database(ExitStack):
+    def __init__(self, data: str) -> None:
+        super().__init__()
+        self.data, self.other = self.enter_context(own_tables(data, TABLES))
+        self.place = place_at(self.data)
+        self.place.create_stores(["scripted"])
+
+    def open(self, data: str = "", **options: Any) -> Owner:
+        owner = Owner(data or self.data, **options)
+        self.callback(owner.store.close)
+        return owner
+
+    def effects(self, part: str = "prepare") -> list[int]:
+        rows = self.other.execute("SELECT number FROM effects WHERE part = %s ORDER BY 1", [part])
+        return [number for (number,) in rows]
+
+    def reader(self, service: Scripted | None = None):
+        return closing((service or Scripted()).reader(self.place.read_service("scripted")))
+
+    def audit(self, service: Scripted | None = None) -> ServiceAudit:
+        with self.reader(service) as reader:
+            return reader.audit()
+
+
+@pytest.fixture
+def database(postgres_url):
+    with Database(postgres_url) as made:
+        yield made
+
+
+@pytest.fixture
+def owner(database):
+    return database.open()
+
+
+@pytest.fixture(autouse=True)
+def events(monkeypatch):
+    found = []
+    monkeypatch.setattr(batch, "log_event", lambda _name, **fields: found.append(fields))
+    return found
+
+
+def catching(statement: str, result: Any = None):
+    def plan(db):
+        with suppress(psycopg.Error):
+            db.execute(statement)
+        return result
+
+    return plan
+
+
+def test_each_message_has_its_effect_once_also_after_a_restart(database, owner):
+    works = [work(1, Kind.COMMIT), work(2, Kind.ROLLBACK), work(3, Kind.PERFORM, "y")]
+    assert owner.run(1, 2, 1) == [YES] * 3
+    assert owner.run(*works) == database.open().run(*works) == [ACK] * 3
+    parts = ("prepare", "commit", "rollback", "perform")
+    assert [database.effects(part) for part in parts] == [[1, 2], [1], [2], [3]]
+
+
+def test_a_rollback_before_its_prepare_runs_no_handler(owner):
+    assert owner.run(work(1, Kind.ROLLBACK)) + owner.run(1) == [ACK, NO]
+    assert owner.service.calls == 0
+
+
+def test_a_step_that_fails_is_undone_alone(database, owner, events):
+    def wrapping(db):
+        try:
+            db.execute(DUPLICATE)
+        except psycopg.Error as error:
+            raise KeyError("taken") from error
+
+    def streaming(db):
+        rows = database.enter_context(closing(db.cursor().stream("SELECT generate_series(1, 9)")))
+        next(rows)
+
+    failures = [
+        (lambda _: Refused("NO", "why"), NO, "why"),
+        (lambda _: NotYet("later"), Status.NOT_YET, "later"),
+        (lambda _: 1 / 0, ERROR, "ZeroDivisionError"),
+        (lambda _: Done(text="x" * RESULT_BYTES_MAX), NO, "bytes"),
+        (DUPLICATE, ERROR, "people_pkey"),
+        (wrapping, ERROR, "taken"),
+        ("SELECT name::int FROM people", ERROR, "22P02"),
+        (ORPHAN, ERROR, "pets_owner_fkey"),
+        ("DO $$ BEGIN RAISE serialization_failure; END $$", ERROR, "SerializationFailure"),
+        (catching(DUPLICATE), ERROR, "with db.transaction()"),
+        (catching(DUPLICATE, Refused("TAKEN")), NO, ""),
+        (lambda db: db.commit(), ERROR, "must not end"),
+        (lambda db: db.rollback(), ERROR, "must not end"),
+        (lambda db: db.cursor().connection.close(), ERROR, "must not end"),
+        ("COMMIT", ERROR, "must not end"),
+        (catching("COMMIT"), ERROR, "must not end"),
+        ("ROLLBACK", ERROR, "must not end"),
+        ("ROLLBACK AND CHAIN", ERROR, "lost its transaction"),
+        (f"ROLLBACK; DELETE FROM {_schema(database)}.effects", ERROR, "must not end"),
+        (streaming, ERROR, "left a statement running"),
+        (DISCONNECT, ERROR, "lost its connection"),
+        (catching(DISCONNECT, Refused("WRONG")), ERROR, "lost its connection"),
+    ]
+    kept = []
+    for number, (plan, status, text) in zip(itertools.count(1, 3), failures):
+        owner.plans[number + 1] = plan
+        kept += [number, number + 2]
+        assert owner.run(number, number + 1, number + 2) == [YES, status, YES], plan
+        assert text in owner.replies[1].message
+        assert PRIVATE not in f"{owner.replies} {events}"
+        assert database.effects() == kept
+
+
+def _schema(database: Database) -> str:
+    return database.other.execute("SELECT current_schema").fetchone()[0]
+
+
+def test_a_commit_that_fails_stays_prepared(database, owner):
+    owner.run(1)
+    owner.plans[1] = ORPHAN
+    assert owner.run(work(1, Kind.COMMIT)) == [ERROR]
+    owner.plans.clear()
+    assert owner.run(work(1, Kind.COMMIT)) == [ACK]
+    assert database.effects("commit") == [1]
+
+
+def test_handlers_may_defer_constraints_and_nest_savepoints(database, owner):
+    def nested(db):
+        with suppress(psycopg.IntegrityError), db.transaction():
+            db.execute(DUPLICATE)
+
+    owner.plans |= {
+        1: nested,
+        2: "INSERT INTO pets VALUES ('Al'); INSERT INTO people VALUES ('Al')",
+    }
+    assert owner.run(1, 2) == [YES, YES]
+    assert database.effects() == [1, 2]
+
+
+def test_a_handler_sees_the_roles_session_and_leaves_nothing_of_its_own(database, owner):
+    everything, seen = "SELECT name, setting FROM pg_settings", []
+
+    def change(db):
+        db.row_factory = dict_row
+        db.execute(
+            "CREATE TEMP TABLE turns (); SET search_path = ''; SET synchronous_commit = off; "
+            "SET lock_timeout = 0; SET TRANSACTION READ ONLY; SET ROLE pg_monitor"
+        )
+
+    def look(db):
+        values = ("\1\2", Decimal("1.5"), [1, 2])
+        assert db.execute("SELECT %s::text, %s, %s", values, binary=True).fetchone() == values
+        seen.append(dict(set(db.execute(everything)) - set(database.other.execute(everything))))
+
+    # Its settings exist once a session has used it
+    database.other.execute("LOAD 'plpgsql'")
+    owner.run(9)
+    before = owner.store.tables.rows(everything)
+    owner.plans |= {1: look, 2: change, 3: look, 4: change}
+    assert owner.run(1, 2, 3, 4) == [YES] * 4
+    owner.query("SET work_mem = '77MB'")
+    assert owner.store.tables.rows(everything) == before
+    assert (
+        seen[0]
+        == seen[1]
+        == {
+            "application_name": "raytx/service/scripted",
+            "idle_in_transaction_session_timeout": "10000",
+            "lock_timeout": "500",
+            "statement_timeout": "5000",
+        }
+    )
+
+
+@pytest.mark.parametrize("catches", [False, True])
+def test_hundreds_of_steps_on_a_locked_row_wait_once(database, catches):
+    owner, waits = database.open(), []
+
+    def locking(db):
+        waits.extend(db.execute("SHOW lock_timeout").fetchone())
+        return catching(LOCK, NotYet())(db) if catches else db.execute(LOCK)
+
+    owner.plans |= dict.fromkeys(range(200), locking)
+    with database.other.transaction():
+        database.other.execute(LOCK)
+        for first in range(0, 200, 25):
+            statuses = owner.run(*range(first, first + 25), 1_000 + first)
+            assert statuses == [Status.NOT_YET if catches else ERROR] * 25 + [YES]
+    assert owner.run(0, now_ms=NOW_MS + 5_000) == [Status.NOT_YET if catches else YES]
+    assert waits == ["500ms", *["1ms"] * 199, "500ms"]
+
+
+def test_a_slow_statement_fails_its_step_only(database):
+    owner = database.open(statement_timeout_ms=1_000)
+    owner.plans[2] = "SELECT pg_sleep(600)"
+    assert owner.run(1, 2, 3) == [YES, ERROR, YES]
+    assert "statement timeout" in owner.replies[1].message
+
+
+def test_in_a_deadlock_the_step_gives_way(database, owner):
+    other, mine = database.other, LOCK.replace("=", "<>")
+    other.execute(f"SET deadlock_timeout = '10min'; BEGIN; {LOCK}")
+    with ThreadPoolExecutor(1) as pool:
+        waiting = []
+        owner.plans |= {1: mine, 3: LOCK}
+        owner.plans[2] = lambda _: waiting.append(pool.submit(other.execute, f"{mine}; COMMIT"))
+        assert owner.run(1, 2, 3) == [YES, YES, ERROR]
+        waiting[0].result()
+    assert owner.run(3) == [YES]
+    assert database.effects() == [1, 2, 3]
+
+
+def test_a_new_day_begins_within_a_batch_and_beside_a_reader(database, owner):
+    owner.run(1)
+    with database.reader():
+        assert owner.run(2, work(3, day=1)) + owner.run(work(4, day=1)) == [YES] * 3
+    assert database.audit() == ServiceAudit({"steps": 4}, [])
+
+
+def test_ask_comes_before_the_transaction_and_its_rollback_undoes_it(database, owner):
+    assert owner.run(work(1, operation="z"), work(2, operation="z")) == [None, None]
+    answered = work(2, Kind.ROLLBACK, "z", answer="asked"), work(1, operation="z", answer="asked")
+    assert owner.run(*answered) == [ACK, YES]
+    assert (database.effects("asked"), database.effects("rollback")) == ([1, 2], [2])
+
+
+def test_simulated_failures_leave_nothing(database):
+    statuses = database.open(faults=FaultSettings(decline=0.3, transient=0.3)).run(*range(30))
+    assert set(statuses) == {YES, NO, ERROR}
+    assert database.effects() == [number for number in range(30) if statuses[number] is YES]
+
+
+def test_a_predecessor_runs_no_handler(database, owner):
+    database.open()
+    with pytest.raises(SupersededError):
+        owner.run(1)
+    assert owner.service.calls == 0
+
+
+def test_a_successor_ends_the_transaction_of_a_frozen_predecessor(database, owner):
+    statuses = []
+
+    def frozen(db):
+        db.execute(f"SET idle_in_transaction_session_timeout = 0; {LOCK}")
+        successor = pool.submit(database.open).result(60)
+        successor.plans[2] = LOCK
+        statuses.extend(successor.run(1, 2))
+
+    owner.plans[2] = frozen
+    with ThreadPoolExecutor(1) as pool, pytest.raises(SupersededError):
+        owner.run(1, 2)
+    assert (statuses, database.effects()) == ([YES, YES], [1, 2])
+
+
+def test_a_server_that_crashes_in_a_handler_keeps_tables_and_ledger_alike(postgres_installed):
+    with PostgresServer(fsync="off") as server, Database(server.url) as database:
+        owner = database.open()
+        owner.run(1)
+        owner.plans[3] = lambda _: (server.stop(), server.start())
+        with pytest.raises(SupersededError):
+            owner.run(2, 3)
+        assert database.open().run(2) == [Status.FENCED]
+        assert database.audit() == ServiceAudit({"steps": 1}, [])
+
+
+def test_connections_are_cut_at_any_byte(database, postgres):
+    # `ends` counts by direction, whether it was aimed at COMMIT, and whether handlers ran again
+    done, ends = [], Counter()
+
+    def turn():
+        numbers = [len(done), len(done) + 1]
+        # Now and then the batch creates a day
+        assert owner.run(*[work(one, day=one // 30) for one in numbers]) == [YES, YES]
+        done.extend(numbers)
+
+    with proxy_before(postgres) as proxy:
+        owner = database.open(database.data.replace(str(postgres.directory), proxy.directory))
+        turn()
+        draw = random.Random(1)
+        for direction, at_commit in itertools.islice(itertools.cycle(PLACES_OF_CUTS), CUTS):
+            size = proxy.measure(turn)[direction]
+            proxy.cut_after(direction, size - draw.randint(1, 10 if at_commit else size))
+            while proxy.plan:
+                before = owner.service.calls
+                turn()
+            ends[direction, at_commit, owner.service.calls > before + 2] += 1
+    assert ends[TO_SERVER, True, True] > 0
+    assert ends[TO_CLIENT, True, False] > 0
+    assert database.effects() == done
+    assert database.audit() == ServiceAudit({"steps": len(done)}, [])
+
+
+def test_a_query_reads_what_is_committed_and_cannot_write(database, owner):
+    def count(db):
+        return Done(text=db.execute("SELECT count(*)::text FROM effects").fetchone()[0])
+
+    for number, (plan, text) in enumerate(
+        [
+            ("DELETE FROM effects", "read-only"),
+            ("SET TRANSACTION READ WRITE; DELETE FROM effects", "read-only"),
+            ("COMMIT", "forbids COMMIT"),
+            (DISCONNECT, "E_NOT_READY"),
+        ],
+        start=1,
+    ):
+        with pytest.raises(DefiniteError, match=text):
+            owner.query(plan)
+        assert owner.run(number) == [YES]
+        assert owner.query(count) == str(number)
+
+
+def test_a_query_that_its_time_limit_interrupts_does_not_harm_the_next_batch(owner):
+    def endless(db):
+        db.pgconn.send_query(b"SELECT pg_sleep(600)")
+        raise TookTooLongError
+
+    with pytest.raises(TookTooLongError):
+        owner.query(endless)
+    assert owner.run(1) == [YES]
+
+
+def test_the_audit_has_the_ledgers_snapshot_and_finds_a_broken_table(database, owner):
+    owner.run(1)
+    with database.reader() as reader:
+        owner.run(2)
+        assert reader.audit() == ServiceAudit({"steps": 1}, [])
+    owner.plans[-1] = "DELETE FROM effects"
+    assert "read-only" in database.audit(owner.service).violations[0]
+    database.other.execute("INSERT INTO effects VALUES (1, 'prepare')")
+    assert database.audit().violations == ["3 effects"]
+
+
+def test_the_bench_undoes_what_a_deployment_does_and_at_its_end_all(database):
+    service = Scripted()
+    service.plans |= {2: lambda _: Refused("NO"), 3: ORPHAN, 4: "DELETE FROM effects"}
+    with SqlServiceBench(service, database.data) as bench:
+        bench.done("a", "z", {"number": 1})
+        assert bench.prepare("b", "x", {"number": 2}).code == "NO"
+        with pytest.raises(psycopg.errors.ForeignKeyViolation):
+            bench.prepare("c", "x", {"number": 3})
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+            bench.query("q", {"number": 4})
+        bench.perform("d", "y", {"number": 5})
+        assert [name for name, _ in bench.rows] == ["a", "b", "d"]
+        effects = bench.db.execute("TABLE effects").fetchall()
+        assert effects == [(1, "asked"), (1, "commit"), (5, "perform")]
+    assert database.effects("commit") == []
+
+
+def test_the_test_of_the_page(postgres_url, monkeypatch):
+    with own_tables(postgres_url, FILES["stock.sql"]) as (data, _):
+        monkeypatch.setenv("RAYTX_DATA", data)
+        exec(FILES["test_warehouse.py"], names := {})
+        names["test_a_rollback_puts_the_stock_back"]()
+
+
+def test_a_data_directory_is_refused_before_it_is_created(tmp_path):
+    with pytest.raises(DefiniteError, match=r"'stock' is a SqlService.*--data postgresql://"):
+        start_deployment(tmp_path / "data", "warehouse:app")
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    "in_memory",
+    [
+        lambda: ServiceBench(Scripted()),
+        lambda: check_service(Scripted(), {}),
+        lambda: run_all(Plan("warehouse:sale")),
+        lambda: run_all(Plan("warehouse:sale", parts=("simulator",))),
+    ],
+)
+def test_tests_in_memory_say_what_to_use(in_memory):
+    with pytest.raises(DefiniteError, match="SqlServiceBench"):
+        in_memory()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("lock_timeout_ms", 0),
+        ("lock_timeout_ms", 5_000),
+        ("lock_timeout", "1s"),
+        ("statement_timeout_ms", "5s"),
+        ("batch_max", 65),
+    ],
+)
+def test_a_wrong_limit_is_named(name, value):
+    with pytest.raises(DefiniteError, match=f"Scripted: {name} "):
+        Scripted(**{name: value})
+
+
+def test_the_public_names_need_no_psycopg():
+    script = "import sys; from raytx import SqlService, testing; sys.exit('psycopg' in sys.modules)"
+    subprocess.run([sys.executable, "-c", script], check=True)

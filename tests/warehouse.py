@@ -1,0 +1,5 @@
+"""The app of docs/sql-service.md, by the name that it has there; actors import it."""
+
+from sql_example import FILES
+
+exec(FILES["warehouse.py"])
