@@ -17,7 +17,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 from raytx import connect
 from raytx.loadgen.chaos.campaign import CliDeployment
@@ -29,7 +29,9 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer
+from raytx.orchestrator.transaction_log.reader import LogReader
 
+REFUSED = "E_UNAVAILABLE: the transaction log waits for the database"
 ORDERS = 300
 WAIT_S_MAX = 120
 
@@ -39,6 +41,11 @@ def raytx(command, place):
     ended = subprocess.run(words, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended
     return json.loads(ended.stdout)
+
+
+def open_count(place):
+    with closing(LogReader(place.read_log())) as log:
+        return log.open_count()
 
 
 def until(what):
@@ -67,7 +74,7 @@ class Orders:
         try:
             return self.submit().outcome(wait_s).code or "COMMITTED"
         except (RefusedForNowError, IndefiniteError) as error:
-            return error.code
+            return str(error)
 
     def outcomes(self):
         found = Counter()
@@ -89,19 +96,20 @@ def stopped(server):
 def live_through(outage, seconds, place, orders):
     targets = Targets(place.path)
     processes = {name: targets.actor(name) for name in targets.actors()}
+    until(lambda: open_count(place) == 0)
     with ExitStack() as stack:
         # Orders hold stock and wait for their payment when the outage begins
         os.kill(processes["payment"].pid, signal.SIGSTOP)
         for _ in range(ORDERS):
             orders.submit()
-        until(lambda: raytx("audit", place)["open"] == ORDERS)
+        until(lambda: open_count(place) == ORDERS)
         stack.enter_context(outage)
         end_s = time.monotonic() + seconds
         os.kill(processes["payment"].pid, signal.SIGCONT)
-        print("refused after", until(lambda: orders.attempt(0.5) == "E_UNAVAILABLE"), "s")
+        print("refused after", until(lambda: orders.attempt(0.5).startswith(REFUSED)), "s")
         while (left_s := end_s - time.monotonic()) > 0:
             time.sleep(min(left_s, 10))
-            assert orders.attempt(WAIT_S_MAX) == "E_UNAVAILABLE"
+            assert orders.attempt(WAIT_S_MAX).startswith(REFUSED)
         status = raytx("status", place)
         print("status:", *(one["what"] for one in status["advice"]), sep="\n  ")
         assert not status["healthy"]
@@ -114,7 +122,7 @@ def live_through(outage, seconds, place, orders):
 
 def check(place, orders):
     outcomes = orders.outcomes()
-    until(lambda: raytx("audit", place)["open"] == 0)
+    until(lambda: open_count(place) == 0)
     audit = raytx("audit", place)
     # So no order that was refused has begun
     assert audit["committed"] + audit["aborted"] == outcomes.total()
