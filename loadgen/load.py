@@ -341,7 +341,7 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
     Raises:
         DefiniteError: E_CONFIG, naming the option.
     """
-    where = f"a deployment already runs on {plan.data}"
+    where = f"a deployment already runs on {place_at(plan.data).data}"
     if plan.faults:
         raise DefiniteError(
             ErrorCode.CONFIG,

@@ -77,7 +77,7 @@ def console(
                 over_tls=certificate is not None,
             )
             url = url_of(host, listener, over_tls=access.over_tls)
-            typer.echo(f"console of {place.path}: {url}  (Ctrl-C ends it)")
+            typer.echo(f"console of {place.data}: {url}  (Ctrl-C ends it)")
             _print_token(access, place)
             if open_browser:
                 webbrowser.open(url)

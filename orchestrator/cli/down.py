@@ -57,8 +57,8 @@ def down(
         with output.progress_messages() as progress:
             report = _drain(place, timeout, progress) if drain else None
             stopped = bring_down(place, progress)
-    text = f"stopped the deployment on {place.path}" if stopped else f"nothing runs on {place.path}"
-    result: dict[str, Any] = {"data": str(place.path), "stopped": stopped}
+    text = f"stopped the deployment on {place.data}" if stopped else f"nothing runs on {place.data}"
+    result: dict[str, Any] = {"data": place.data, "stopped": stopped}
     if report is not None:
         result["drain"] = _report_json(report)
         text = "\n".join([text, *_report_lines(report)])

@@ -24,7 +24,9 @@ from raytx.orchestrator.cli.options import (
     AppPath,
     Data,
     Json,
+    WorkingDir,
     app_path,
+    cluster_folder,
     existing,
     import_app,
 )
@@ -43,6 +45,12 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import redact_user_lines
 from raytx.orchestrator.transaction_log.names import did_you_mean
+
+Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of orchestrators.")]
+Address = Annotated[
+    str | None,
+    typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),
+]
 
 
 def build_cli(default_app: str) -> typer.Typer:
@@ -88,13 +96,9 @@ def up(
     *,
     data: Data = DATA_DEFAULT,
     app: AppPath = None,
-    shards: Annotated[
-        int | None, typer.Option(min=1, max=64, help="Number of orchestrators.")
-    ] = None,
-    address: Annotated[
-        str | None,
-        typer.Option(help="Join the Ray cluster at this host:port instead of starting a Ray head."),
-    ] = None,
+    shards: Shards = None,
+    address: Address = None,
+    working_dir: WorkingDir = None,
     dashboard: Annotated[
         bool, typer.Option(help="Start Ray's dashboard with the Ray head.")
     ] = True,
@@ -122,12 +126,13 @@ def up(
 
     with report_errors(as_json=as_json):
         place = place_at(data)
+        folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
         app_was_chosen = app is not None or place.record() is not None
         settings = parse_settings(
             setting or [], place.settings(), shards=shards, log_level=log_level
         )
         path = app_path(place, app, str(context.obj))
-        code = "" if app else add_deployed_code(place, path)
+        code = "" if app or folder else add_deployed_code(place, path)
         if code:
             print_note(f"{path} is not found here: running the copy in {place.path}/code")
         began_s = time.monotonic()
@@ -137,15 +142,16 @@ def up(
                 path,
                 settings,
                 code=code,
+                working_dir=folder,
                 address=address,
                 dashboard=dashboard,
                 foreground=foreground,
                 progress=progress,
             )
-        result = output.deployment_json(record, str(place.path)) | {
+        result = output.deployment_json(record, place.data) | {
             "seconds": round(time.monotonic() - began_s, 2)
         }
-        print_result(result, output.deployment_text(record, str(place.path)), as_json=as_json)
+        print_result(result, output.deployment_text(record, place.data), as_json=as_json)
         if not app_was_chosen:
             print_note(
                 f"this is the example shop, {context.obj}; to deploy your own app, "

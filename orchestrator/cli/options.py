@@ -66,6 +66,16 @@ AppPath = Annotated[
         help="Where to import the app from; by default the app last deployed here.",
     ),
 ]
+WorkingDir = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="DIR",
+        exists=True,
+        file_okay=False,
+        resolve_path=True,
+        help="Folder with the app's code, for a cluster whose nodes lack it (PostgreSQL only).",
+    ),
+]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON on stdout instead of text.")]
 TransactionId = Annotated[
     str, typer.Argument(metavar="ID", help="Transaction id, its first digits, or a key.")
@@ -131,6 +141,21 @@ def existing(data: Path) -> Place:
             f"{place.data}: no deployment ever ran there; name its data directory with --data",
         )
     return place
+
+
+def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
+    """Return `--working-dir` as text, "" without one.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT: the deployment has no use for it.
+    """
+    if working_dir and not on_cluster:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            "--working-dir: only a deployment with --address and a postgresql:// URL takes it; "
+            "leave it out, and start the deployment in that folder",
+        )
+    return str(working_dir or "")
 
 
 def app_path(place: Place, chosen: str | None, default: str) -> str:

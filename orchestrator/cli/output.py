@@ -147,6 +147,7 @@ def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
         "own_head": record.own_head,
         "keeper": record.keeper,
         "pid": record.owner.pid,
+        **({"host": record.host} if record.on_cluster else {}),
         "shards": record.shards,
         "services": record.services,
         "warnings": record.warnings,
@@ -158,10 +159,11 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
     orchestrators = f"{record.shards} orchestrator{'s' if record.shards > 1 else ''}"
     supervisor = "supervisor" if record.keeper else "embedded, supervisor"
     joined = "" if record.own_head else " (joined)"
+    host = f" on {record.host}" if record.on_cluster else ""
     lines = [
         f"deployment  {data}  ({record.namespace})",
         f"app         {record.app}: log, {orchestrators}, services {', '.join(record.services)}",
-        f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}",
+        f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}{host}",
     ]
     if record.dashboard:
         lines.append(

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
+from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json, WorkingDir, cluster_folder
 from raytx.orchestrator.cli.output import print_result, report_errors
 from raytx.orchestrator.storage.engines import place_at
 
 
-def reload(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
+def reload(
+    *, data: Data = DATA_DEFAULT, working_dir: WorkingDir = None, as_json: Json = False
+) -> None:
     """Restart the deployment with the app's code as it is now.
 
     Open transactions continue, and clients wait. Code that cannot be imported, or that lacks what
@@ -20,12 +22,14 @@ def reload(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
         from raytx.orchestrator.deploy.reload import reload_code  # noqa: PLC0415
 
         place = place_at(data)
+        running = place.running()
+        folder = cluster_folder(working_dir, on_cluster=running is None or running.on_cluster)
         with output.progress_messages() as progress:
-            record = reload_code(place, progress)
-        result = {"data": str(place.path), "reloaded": record is not None}
+            record = reload_code(place, progress, folder)
+        result = {"data": place.data, "reloaded": record is not None}
         text = (
-            f"the deployment on {place.path} runs the new code"
+            f"the deployment on {place.data} runs the new code"
             if record
-            else f"the code has not changed; the deployment on {place.path} was not restarted"
+            else f"the code has not changed; the deployment on {place.data} was not restarted"
         )
         print_result(result, text, as_json=as_json)

@@ -111,7 +111,7 @@ def serve(
                 webhook_secret=secret,
             )
             url = url_of(host, listener, over_tls=certificate is not None)
-            typer.echo(f"HTTP API of {place.path}: {url}  (Ctrl-C ends it)")
+            typer.echo(f"HTTP API of {place.data}: {url}  (Ctrl-C ends it)")
             # What is loaded now stays: the collector need not look at it again
             gc.collect()
             gc.freeze()

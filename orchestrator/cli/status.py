@@ -52,7 +52,7 @@ def status(
         changed = code.changed() if code is not None else []
         advice = [*advise(observed), *code_advice(changed)]
         result: dict[str, Any] = {
-            "deployment": output.deployment_json(record, str(place.path)),
+            "deployment": output.deployment_json(record, place.data),
             "healthy": is_healthy(observed, advice),
             "open": None if observed.unreadable else observed.backlog.open,
             "paused": _pauses_json(place) if observed.paused else [],
@@ -62,7 +62,7 @@ def status(
             "actors": actors,
         }
         text = Group(
-            output.deployment_text(record, str(place.path)),
+            output.deployment_text(record, place.data),
             "",
             output.actors_table(actors),
             "",

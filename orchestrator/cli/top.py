@@ -84,7 +84,7 @@ class StatusReader:
     @property
     def heading(self) -> str:
         """The title of the view."""
-        return f"raytx top  {self._place.path}"
+        return f"raytx top  {self._place.data}"
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
         """Yield a frame and remarks to show above it, every so many seconds, endlessly."""

@@ -34,6 +34,7 @@ from raytx.orchestrator.core.saga import INPUT_BYTES_MAX, Saga, encode_plain
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.core.trace_context import parse, problem_of
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
+from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
@@ -348,10 +349,14 @@ def connect(
         except IndefiniteError:
             # An embedded deployment ends once its last user has left it; any other may restart
             stays = deployment.record.keeper
-            if (stays and deployment.serves()) or time.monotonic() > until_s:
+            # On a cluster another supervisor may be about to take over
+            is_final = stays and not deployment.record.on_cluster and deployment.serves()
+            if is_final or time.monotonic() > until_s:
                 raise
         if not stays:
             deployment.wait_for_end()
+        if deployment.place.is_shared:
+            time.sleep(REJOIN_S)
 
 
 def _close_all() -> None:

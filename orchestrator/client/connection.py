@@ -82,6 +82,8 @@ def open_connection(deployment: Deployment) -> Connection:
 
     def began(record: DeploymentRecord) -> None:
         deployment.update(record)
+        if isinstance(make_port, SocketTransport):
+            make_port.reconnect()
         connection.move(record.shards, _open_max(deployment.settings))
 
     def ended(text: str) -> None:

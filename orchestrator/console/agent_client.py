@@ -149,13 +149,16 @@ class AgentClient:
                 self._end_agent()
                 self._set_status(ConnectionState.LOST, error.message)
                 continue
+            except IndefiniteError:
+                # The database is away; an agent that is attached shows what the actors wait for
+                continue
             self._follow(record)
 
     def _follow(self, record: DeploymentRecord | None) -> None:
         if record is None:
             self._end_agent()
             self._failures = 0
-            self._set_status(ConnectionState.DOWN, f"no deployment runs on {self._place.path}")
+            self._set_status(ConnectionState.DOWN, f"no deployment runs on {self._place.data}")
         elif record.state != "serving":
             self._end_agent()
             self._set_status(ConnectionState.STARTING, "the deployment is starting")

@@ -18,7 +18,8 @@ import msgspec
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.deploy.gateway_client import ask
+from raytx.orchestrator.deploy.gateway_client import ask, silence_of
+from raytx.orchestrator.deploy.record_watch import RecordWatch
 from raytx.orchestrator.deploy.start_stop import STOP_S_MAX, bring_up
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.import_path import import_path
@@ -28,7 +29,7 @@ from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_act
 from raytx.orchestrator.runtime.app import App, load_app, same_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import ask_to_end, is_alive
+from raytx.orchestrator.storage.processes import ask_to_end, is_alive, is_local
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -86,11 +87,11 @@ class Deployment:
     ) -> None:
         self.data_dir, self.app, self.app_path, self.owned = place.path, app, record.app, owned
         self.place, self.used = place, used or owned
-        self._joined = False
+        self._joined, self._watch = False, RecordWatch(place, record, _ANSWER_S)
         self.update(record)
 
     def __repr__(self) -> str:
-        data = str(self.data_dir)
+        data = self.place.data
         return f"Deployment(data={data!r}, namespace={self.namespace!r}, owned={self.owned})"
 
     def update(self, record: DeploymentRecord) -> None:
@@ -151,12 +152,13 @@ class Deployment:
         (answer,) = self._ask([("statuses", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
         found: list[dict[str, Any]] = [] if answer is None else msgspec.msgpack.decode(answer)
         return found or [
-            unreachable(name, "the deployment does not answer") for name in self.actor_names
+            unreachable(name, silence_of(self.record, "the deployment"))
+            for name in self.actor_names
         ]
 
     def serves(self) -> bool:
         """Return whether the run that this object knows still serves: it has not restarted."""
-        record = self.place.running()
+        record = self._watch.running()
         return record is not None and (record.state, record.run) == ("serving", self.run)
 
     def wait_for_end(self) -> None:
@@ -189,7 +191,7 @@ class Deployment:
             leave()
 
     def _ask(self, requests: Sequence[tuple[str, Payload]], timeout_s: float) -> list[bytes | None]:
-        current = self.place.running()
+        current = self._watch.running()
         if current is not None and current.gateway is not None and current != self.record:
             self.update(current)
         if self.record.gateway is None:
@@ -254,13 +256,13 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
         record = place.running()
         if record is None:
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"no deployment runs on {place.path}: start one (`raytx up`)"
+                ErrorCode.UNREACHABLE, f"no deployment runs on {place.data}: start one (`raytx up`)"
             )
         if record.state == "serving":
             return record
         if time.monotonic() > until_s:
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"the deployment on {place.path} is still starting"
+                ErrorCode.UNREACHABLE, f"the deployment on {place.data} is still starting"
             )
         time.sleep(POLL_S)
 
@@ -301,9 +303,15 @@ def _attach(place: Place, *, used: bool) -> Deployment:
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"another version of raytx runs on {place.path} (protocol {record.protocol}, this "
+            f"another version of raytx runs on {place.data} (protocol {record.protocol}, this "
             f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
             "this one (`raytx down`, `raytx up`)",
+        )
+    if record.gateway.path and not is_local(record.owner):
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"the deployment on {place.data} runs on {record.host} with a private Ray head: run "
+            "this there, or start it on a cluster (`raytx down`, `raytx up --address auto`)",
         )
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     add_deployed_code(place, record.app)
@@ -316,7 +324,7 @@ def _find(place: Place, app_path: str | None) -> Deployment | None:
         return None
     if app_path is not None and not same_app(app_path, record.app):
         raise DefiniteError(
-            ErrorCode.CONFIG, f"app: {record.app!r} runs on {place.path}, not {app_path!r}"
+            ErrorCode.CONFIG, f"app: {record.app!r} runs on {place.data}, not {app_path!r}"
         )
     try:
         return _attach(place, used=True)
@@ -339,7 +347,7 @@ def _start(
     if app_path is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"app: nothing ever ran on {place.path}: give the app as package.module:attribute",
+            f"app: nothing ever ran on {place.data}: give the app as package.module:attribute",
         )
     code = "" if app else add_deployed_code(place, app_path)
     app = app or import_app(app_path, import_path())

@@ -5,6 +5,9 @@ from there first (see `code_path`), whatever happens to the original files. What
 modules and packages that importing the app loads from outside of installed packages, and those that
 their code names. Everything else beside them in their project is a link to the original, so that
 code which finds its files by `__file__` finds them all.
+
+For a cluster the copy is a whole folder, or empty where the nodes have the code. It reaches other
+machines through the database.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ import argparse
 import ast
 import hashlib
 import importlib.util
+import io
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import zipfile
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,7 +32,7 @@ import msgspec
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.import_path import CODE_MANIFEST, CODE_PATH, code_path, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import Place, directory_errors
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -77,6 +82,7 @@ class DeployedCode(msgspec.Struct, frozen=True):
         links: what was not copied, by paths inside the copy.
         sagas: the steps of every version of a saga, by `name version`.
         warnings: what its user should know.
+        working_dir: the folder that was copied as a whole, for a cluster.
     """
 
     digest: str
@@ -85,6 +91,7 @@ class DeployedCode(msgspec.Struct, frozen=True):
     links: dict[str, str]
     sagas: dict[str, list[StepShape]]
     warnings: list[str] = []
+    working_dir: str = ""
 
     def changed(self) -> list[str]:
         """Return the original files that have changed since they were deployed, or are gone.
@@ -106,6 +113,37 @@ def read_code(data_dir: Path, digest: str) -> DeployedCode | None:
         return None
 
 
+def fetch_code(place: Place, digest: str) -> DeployedCode | None:
+    """Return the manifest of a copy, which is first unpacked if only a shared place has it.
+
+    Raises:
+        DefiniteError: E_DATA_DIR.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    if not digest.isalnum():
+        return None
+    if read_code(place.path, digest) is None and (archive := place.code_archive(digest)):
+        folder = place.path / FOLDER
+        with directory_errors(place.path), zipfile.ZipFile(io.BytesIO(archive)) as packed:
+            folder.mkdir(mode=0o700, exist_ok=True)
+            with tempfile.TemporaryDirectory(prefix=_DRAFT, dir=folder) as draft:
+                for member in packed.infolist():
+                    Path(packed.extract(member, draft)).chmod(member.external_attr >> 16 & 0o700)
+                # Another process may have been faster
+                with suppress(OSError):
+                    Path(draft).rename(folder / digest)
+    return read_code(place.path, digest)
+
+
+def pack_code(data_dir: Path, code: DeployedCode) -> bytes:
+    """Return a copy as a ZIP archive, for `fetch_code`."""
+    archive = io.BytesIO()
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as packed:
+        for name in (CODE_MANIFEST, *code.files):
+            packed.write(data_dir / FOLDER / code.digest / name, name)
+    return archive.getvalue()
+
+
 def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
     """Return the entries that actors put at the beginning of their import path."""
     return [str(data_dir / FOLDER / code.digest / entry) for entry in code.entries]
@@ -114,14 +152,14 @@ def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
 def add_deployed_code(directory: Place, app_path: str) -> str:
     """Let this process import an app from the copy in a data directory, if it finds no other one.
 
-    That is so where the directory was restored on another machine.
+    That is so where the directory was restored on another machine, and on the nodes of a cluster.
 
     Returns:
         The name of the copy; "" if the app's own files are found, or there is no copy.
     """
     module = app_path.partition(":")[0].partition(".")[0]
     record = None if not module or _is_found(module) else directory.record()
-    code = read_code(directory.path, record.code) if record and record.code else None
+    code = fetch_code(directory, record.code) if record else None
     if code is None:
         return ""
     sys.path.extend(entries_of(directory.path, code))
@@ -142,9 +180,13 @@ class CodeCopier:
         data_dir: the data directory.
         app_path: import path of the app.
         entries: what it is imported from, beside installed packages.
+        working_dir: see `copy_code`.
     """
 
-    def __init__(self, data_dir: Path, app_path: str, entries: Sequence[str]) -> None:
+    def __init__(
+        self, data_dir: Path, app_path: str, entries: Sequence[str], working_dir: str | None = None
+    ) -> None:
+        entries = [working_dir] if working_dir else entries
         self._data_dir = data_dir
         reading, writing = os.pipe()
         deployed = code_path()
@@ -158,6 +200,7 @@ class CodeCopier:
             "PYTHONPATH": os.pathsep.join(dict.fromkeys([*entries, *inherited])),
         }
         command = [sys.executable, "-P", "-m", __spec__.name, str(data_dir), app_path, str(writing)]
+        command += [] if working_dir is None else [working_dir]
         try:
             # The answer comes on a pipe of its own, since the app may print when it is imported
             self._process = subprocess.Popen(  # noqa: S603 - this interpreter, this module
@@ -200,19 +243,27 @@ class CodeCopier:
         self._answer.close()
 
 
-def copy_code(data_dir: Path, app: App) -> DeployedCode:
+def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> DeployedCode:
     """Copy the code of an app that this process has just imported.
 
+    Args:
+        data_dir: gets the copy.
+        app: the app.
+        working_dir: for a cluster, the folder to copy instead, or "" for none.
+
     Raises:
-        DefiniteError: E_DATA_DIR: the copy cannot be written.
+        DefiniteError: E_DATA_DIR: the copy cannot be written; E_CONFIG: the folder is too large.
     """
-    projects = _projects(data_dir.resolve(), sys.modules)
+    if working_dir is None:
+        projects = _projects(data_dir.resolve(), sys.modules)
+    else:
+        projects = [_whole_folder(Path(working_dir), data_dir.resolve())] if working_dir else []
     draft = None
     try:
         folder = data_dir / FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
         draft = Path(tempfile.mkdtemp(prefix=_DRAFT, dir=folder))
-        code = _write(draft, projects, app)
+        code = _write(draft, projects, app, working_dir)
         _publish(draft, folder / code.digest, code.links)
     except OSError as error:
         raise DefiniteError(
@@ -365,6 +416,27 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
     return list(projects.values())
 
 
+def _whole_folder(top: Path, data_dir: Path) -> _Project:
+    """All files of a folder but hidden ones, which may have passwords, and foreign folders."""
+    project, total = _Project(top, "app", data_dir), 0
+    project.entries[top] = project.place
+    for folder, folders, names in os.walk(top, followlinks=True):
+        inner = (Path(folder, name) for name in sorted(folders))
+        folders[:] = [one.name for one in inner if not _is_foreign(one) and one != data_dir]
+        for path in (Path(folder, name) for name in sorted(names) if not name.startswith(".")):
+            if path.is_file():
+                project.copied[path], total = None, total + path.stat().st_size
+        if total > BYTES_MAX:
+            break
+    if not 0 < total <= BYTES_MAX:
+        what = f"more than {BYTES_MAX >> 20} MiB" if total else "no code"
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"--working-dir: {top} has {what}: name a folder with the app's code alone",
+        )
+    return project
+
+
 def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
     """Yield entry and name of every top-level module and package that is not installed."""
     for key, module in list(modules.items()):
@@ -421,7 +493,9 @@ def _top_of_project(entry: Path) -> Path:
     return entry
 
 
-def _write(draft: Path, projects: Sequence[_Project], app: App) -> DeployedCode:
+def _write(
+    draft: Path, projects: Sequence[_Project], app: App, working_dir: str | None
+) -> DeployedCode:
     sources = [(tree, path, path.stat().st_size) for tree in projects for path in tree.copied]
     sources.sort(key=lambda one: (one[1].suffix not in _CODE, one[2]))
     files, links, left_out, total = dict[str, CopiedFile](), dict[str, str](), list[Path](), 0
@@ -444,10 +518,15 @@ def _write(draft: Path, projects: Sequence[_Project], app: App) -> DeployedCode:
         entries[entry]
         for entry in sorted(entries, key=lambda entry: order.get(str(entry.resolve()), len(order)))
     ]
-    code = DeployedCode("", places, files, links, _steps_of(app), _warnings(left_out))
+    code = DeployedCode(
+        "", places, files, links, _steps_of(app), _warnings(left_out), working_dir or ""
+    )
     digest = hashlib.sha256(
         msgspec.json.encode([places, {place: file.sha256 for place, file in files.items()}])
     )
+    if working_dir is not None:
+        # Sagas that are installed on the nodes change without a file of the copy
+        digest.update(msgspec.json.encode(code.sagas))
     code = msgspec.structs.replace(code, digest=digest.hexdigest()[:12])
     manifest = os.open(draft / CODE_MANIFEST, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(manifest, "wb") as file:
@@ -521,9 +600,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("data", type=Path)
     parser.add_argument("app")
     parser.add_argument("fd", type=int)
+    parser.add_argument("working_dir", nargs="?")
     options = parser.parse_args(arguments)
     try:
-        answer = _Answer(copy_code(options.data, load_app(options.app)).digest)
+        answer = _Answer(copy_code(options.data, load_app(options.app), options.working_dir).digest)
     except RaytxError as error:
         answer = _Answer(error=error.code, message=error.message)
     # The process that waits for the answer may have ended

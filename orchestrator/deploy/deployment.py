@@ -12,11 +12,12 @@ import time
 import uuid
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
 from ray.exceptions import RayActorError, RayError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
@@ -31,6 +32,12 @@ from raytx.orchestrator.deploy.attachment import (
 )
 from raytx.orchestrator.deploy.exposure import exposure_warnings
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.node_checks import (
+    Node,
+    describe_problems,
+    nodes_with,
+    problem_of_this_node,
+)
 from raytx.orchestrator.deploy.ray_head import (
     Head,
     abandon,
@@ -91,6 +98,9 @@ _POLL_S = 0.05
 _CONCURRENCY = 10_000
 # The share that an actor takes of a node's resource: it names the node and limits nothing
 _RESOURCE_SHARE = 0.001
+# Ray places an actor that asks for no resource at random, whatever its strategy
+_SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
+_T = TypeVar("_T")
 
 
 class Supervision(NamedTuple):
@@ -102,12 +112,14 @@ class Supervision(NamedTuple):
         code: the copy of the app's code that this process imports from (`code_path`); None for the
             files as they are.
         reload_error: why the code of the last `raytx reload` does not run.
+        must_stop: see `Place.hold`.
     """
 
     stays: bool = False
     unused: Callable[[], None] | None = None
     code: DeployedCode | None = None
     reload_error: str = ""
+    must_stop: Callable[[], None] = lambda: None
 
 
 _IN_THIS_PROGRAM = Supervision()
@@ -129,7 +141,7 @@ class HostedDeployment:
         self._gateway: Gateway | None = None
 
     def __repr__(self) -> str:
-        data = str(self._place.path)
+        data = self._place.data
         return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
 
     def serve(self, unused: Callable[[], None] | None = None) -> None:
@@ -138,7 +150,7 @@ class HostedDeployment:
         Args:
             unused: see `Gateway`; None for a deployment that stays without users.
         """
-        self._gateway = Gateway(partial(RayTransport, self.record.namespace), self.statuses, unused)
+        self._gateway = open_gateway(self._place, self.record, unused)
         self._write(
             state="serving",
             processes=own_processes(),
@@ -148,12 +160,7 @@ class HostedDeployment:
 
     def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
         """See `Deployment.statuses`."""
-        names, handles = actor_names(self.record), {}
-        for name in names:
-            with contextlib.suppress(IndefiniteError):
-                handles[name] = find_actor(self.record.namespace, name)
-        found = dict(_ask(handles, timeout_s))
-        return [found.get(name) or unreachable(name, "") for name in names]
+        return statuses_of(self.record, timeout_s)
 
     def stop(self, *, again: bool = False) -> None:
         """End the deployment; harmless when repeated.
@@ -171,10 +178,12 @@ class HostedDeployment:
             self._write(state="stopping", gateway=None)
             if self._gateway is not None:
                 self._gateway.close()
-            _kill(self.record.namespace, actor_names(self.record))
+            kill_actors(self.record.namespace, actor_names(self.record))
             leave()
             self._place.write_record(starting_again(self.record) if again else stopped(self.record))
         finally:
+            if not again:
+                self._place.release()
             lock.release()
 
     def start_dashboard(self) -> None:
@@ -241,23 +250,21 @@ def start_deployment(
         IndefiniteError: E_UNREACHABLE: Ray or an actor did not start; nothing is left running.
     """
     place = place_at(data_dir)
-    app = import_app(app_path, import_path())
-    for service in app.services:
-        service.check_settings()
+    app = checked_app(app_path, settings)
     if not place.is_shared:
         refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
-    check_faults(settings.faults if settings else (), app)
     warnings = place.check_location()
     place.prepare()
     with contextlib.ExitStack() as undo:
         if lock is None:
             lock = place.lock()
             undo.callback(lock.release)
+        place.hold(supervision.must_stop)
+        undo.callback(place.release)
         last = clean_up(place)
         manifest = place.create_stores(app.by_service, progress)
         settings = settings or make_settings(**place.settings())
-        check_tracing(settings.tracing)
-        record = _new_record(manifest.log, app, app_path, settings, supervision)
+        record = new_record(manifest.log, app, app_path, settings, supervision)
         place.begin_run(record.run)
         place.write_record(record)
         undo.callback(place.write_record, stopped(record))
@@ -266,22 +273,110 @@ def start_deployment(
             join(address, None) if address else _open_head(place, record, app, dashboard=dashboard)
         )
         undo.callback(leave)
-        _check_store_nodes(place.path, settings, head)
+        launcher = Launcher(place, record, app, head)
+        launcher.check_nodes(progress)
         place.write_record(
-            record := _on_head(
+            record := on_head(
                 record, head, [*warnings, *(supervision.code.warnings if supervision.code else [])]
             )
         )
         if last is not None and not last.own_head:
-            _kill(last.namespace, actor_names(last))
-        undo.callback(_kill, record.namespace, actor_names(record))
+            kill_actors(last.namespace, actor_names(last))
+        undo.callback(kill_actors, record.namespace, actor_names(record))
         deployment = HostedDeployment(place, record, app, lock)
-        _launch(deployment, place.data, head, progress)
+        launcher.create_all(progress)
+        launcher.await_serving(progress)
         keep_warm_workers()
         deployment.serve(supervision.unused)
         undo.pop_all()
     atexit.register(deployment.stop)
     return deployment
+
+
+def checked_app(app_path: str, settings: Settings | None) -> App:
+    """Import an app, and check its own settings and those that name its services.
+
+    Raises:
+        DefiniteError: E_CONFIG.
+    """
+    app = import_app(app_path, import_path())
+    for service in app.services:
+        service.check_settings()
+    check_faults(settings.faults if settings else (), app)
+    return app
+
+
+def open_gateway(
+    place: Place, record: DeploymentRecord, unused: Callable[[], None] | None = None
+) -> Gateway:
+    """Open the gateway of a run, for other machines too where they can reach the actors."""
+    return Gateway(
+        partial(RayTransport, record.namespace),
+        partial(statuses_of, record),
+        unused,
+        for_any_host=place.is_shared and not record.own_head,
+    )
+
+
+def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[dict[str, Any]]:
+    """See `Deployment.statuses`."""
+    names, handles = actor_names(record), {}
+    for name in names:
+        with contextlib.suppress(IndefiniteError):
+            handles[name] = find_actor(record.namespace, name)
+    found = dict(_ask(handles, timeout_s))
+    return [found.get(name) or unreachable(name, "") for name in names]
+
+
+def node_of(namespace: str, name: str) -> str:
+    """Return the id of an actor's node; "" if the actor does not answer."""
+    try:
+        call = find_actor(namespace, name).__ray_call__
+        asked = call.remote(lambda _: ray.get_runtime_context().get_node_id())
+        return str(ray.get(asked, timeout=STATUS_S))
+    except (IndefiniteError, RayError):
+        return ""
+
+
+def node_problems(
+    data: str,
+    app_path: str,
+    nodes: list[Node],
+    store_nodes: list[Node],
+    timeout_s: float = START_S_MAX,
+    **options: Any,
+) -> dict[str, str]:
+    """Return `problem_of_this_node` of some nodes, by their ids."""
+    check = partial(problem_of_this_node, data, app_path, [one["NodeID"] for one in store_nodes])
+    return {
+        node: f"cannot run raytx ({_last_line(answer)}): install the same version on every node"
+        if isinstance(answer, RayError)
+        else answer
+        for node, answer in run_on_nodes(check, nodes, timeout_s, **options).items()
+    }
+
+
+def run_on_nodes(
+    work: Callable[[], _T], nodes: list[Node], timeout_s: float, **options: Any
+) -> dict[str, _T | RayError]:
+    """Call a function on some nodes at once; returns its results or errors by their ids."""
+    task = ray.remote(lambda: work())  # noqa: PLW0108 - Ray takes only plain functions
+    asked = {
+        node["NodeID"]: task.options(
+            num_cpus=0,
+            max_retries=0,
+            scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False),
+            **options,
+        ).remote()
+        for node in nodes
+    }
+    end_s, found = time.monotonic() + timeout_s, dict[str, _T | RayError]()
+    for node, answer in asked.items():
+        try:
+            found[node] = ray.get(answer, timeout=max(end_s - time.monotonic(), 0))
+        except RayError as error:
+            found[node] = error
+    return found
 
 
 def find_actor(namespace: str, name: str) -> Any:
@@ -310,7 +405,7 @@ def remove_actors(record: DeploymentRecord) -> None:
         IndefiniteError: E_UNREACHABLE: the cluster does not answer.
     """
     join(record.address, None)
-    _kill(record.namespace, actor_names(record))
+    kill_actors(record.namespace, actor_names(record))
     leave()
 
 
@@ -333,9 +428,11 @@ def _modules(app: App, app_path: str) -> list[str]:
     )
 
 
-def _new_record(
+def new_record(
     log_uuid: str, app: App, app_path: str, settings: Settings, supervision: Supervision
 ) -> DeploymentRecord:
+    """Return the record of a new run; raises E_CONFIG where its tracing cannot be loaded."""
+    check_tracing(settings.tracing)
     run = uuid.uuid4().hex[:12]
     return DeploymentRecord(
         schema=DIRECTORY_SCHEMA,
@@ -347,6 +444,7 @@ def _new_record(
         app_path=import_path(),
         settings=settings.model_dump(mode="json"),
         owner=this_process(),
+        host=os.uname().nodename,
         keeper=supervision.stays,
         code=supervision.code.digest if supervision.code else "",
         reload_error=supervision.reload_error,
@@ -356,21 +454,8 @@ def _new_record(
     )
 
 
-def _check_store_nodes(path: Path, settings: Settings, head: Head) -> None:
-    resource = settings.store_resource
-    if resource and not head.own:
-        check_nodes(
-            path,
-            resource,
-            [
-                node["NodeManagerHostname"]
-                for node in ray.nodes()
-                if node["Alive"] and resource in node["Resources"]
-            ],
-        )
-
-
-def _on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> DeploymentRecord:
+def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> DeploymentRecord:
+    """Return the record with its cluster, and the warnings about that."""
     return _changed(
         record,
         address=head.address,
@@ -394,64 +479,125 @@ class _Launch(NamedTuple):
     spec: msgspec.Struct
 
 
-def _launches(deployment: HostedDeployment, data_dir: str) -> list[_Launch]:
-    settings, app_path = deployment.settings.pack(), deployment.record.app
-    namespace = deployment.record.namespace
-    run = deployment.record.run
-    shards = deployment.settings.shards
-    log = LogSpec(data_dir=data_dir, deployment=namespace, run=run, settings=settings)
-    launches = [_Launch(LOG_ACTOR, TransactionLog, log)]
-    for service in deployment.app.services:
-        participant = ParticipantSpec(service.name, app_path, data_dir, namespace, run, settings)
-        launches.append(_Launch(service_actor(service.name), service.actor_class(), participant))
-    for index in range(shards):
-        shard = ShardSpec(index, shards, app_path, data_dir, namespace, run, settings)
-        launches.append(_Launch(shard_actor(index), Shard, shard))
-    return launches
+class Launcher:
+    """Creates the actors of a run.
 
+    Args:
+        place: of the deployment.
+        record: of the run.
+        app: the app that runs.
+        head: the cluster that this process is connected to.
+    """
 
-def _launch(
-    deployment: HostedDeployment, data: str, head: Head, progress: Callable[[str], None]
-) -> None:
-    """Create all actors at once, then wait for all together."""
-    options: dict[str, Any] = {
-        "namespace": deployment.record.namespace,
-        "lifetime": "detached",
-        "max_restarts": -1,
-        "max_task_retries": 0,
-        "num_cpus": 0,
-        "enable_task_events": False,
-        "max_concurrency": _CONCURRENCY,
-    }
-    if not head.own:
-        options["runtime_env"] = {
-            "env_vars": {
-                "PYTHONPATH": os.pathsep.join([*code_path(), *import_path()]),
-                CODE_PATH: os.pathsep.join(code_path()),
-            }
+    def __init__(self, place: Place, record: DeploymentRecord, app: App, head: Head) -> None:
+        self.place, self.record, self._app, self._head = place, record, app, head
+        self.settings = Settings.model_validate(record.settings)
+        self._handles: dict[str, Any] = {}
+
+    def check_nodes(self, progress: Callable[[str], None]) -> None:
+        """Check that every node of a joined cluster that may get an actor can run it.
+
+        Raises:
+            DefiniteError: E_CONFIG, naming the nodes and what they lack; E_DATA_DIR.
+        """
+        stores, shards = self.settings.store_resource, self.settings.shard_resource
+        if self._head.own:
+            return
+        if not self.place.is_shared:
+            if stores:
+                hosts = [node["NodeManagerHostname"] for node in nodes_with(stores)]
+                check_nodes(self.place.path, stores, hosts)
+            return
+        for name, resource in (("store_resource", stores), ("shard_resource", shards)):
+            if not nodes_with(resource):
+                raise DefiniteError(
+                    ErrorCode.CONFIG,
+                    f"{name}: no node has {resource!r}: give it to some (`ray start --resources`)",
+                )
+        nodes = nodes_with(stores, shards)
+        progress(f"checking code and database on {len(nodes)} nodes")
+        problems = node_problems(
+            self.place.data, self.record.app, nodes, nodes_with(stores), **self._environment()
+        )
+        if text := describe_problems(problems):
+            raise DefiniteError(ErrorCode.CONFIG, text)
+
+    def create_all(self, progress: Callable[[str], None]) -> None:
+        """Create all actors at once."""
+        for name in actor_names(self.record):
+            self.create(name)
+        progress(f"starting {len(self._handles)} actors")
+
+    def create(self, name: str, node: str = "") -> None:
+        """Create an actor, on the node with this id while that lives.
+
+        Raises:
+            ValueError: it exists.
+        """
+        launch = next(one for one in self._launches() if one.name == name)
+        options: dict[str, Any] = {
+            "name": name,
+            "namespace": self.record.namespace,
+            "lifetime": "detached",
+            "max_restarts": -1,
+            "max_task_retries": 0,
+            "num_cpus": 0,
+            "enable_task_events": False,
+            "max_concurrency": _CONCURRENCY,
+            **self._environment(),
+            **_placement(launch, self.settings, self._head, is_shared=self.place.is_shared),
         }
-    handles = {
-        launch.name: ray.remote(launch.actor_class)
-        .options(name=launch.name, **options, **_placement(launch, deployment.settings, head))
-        .remote(launch.spec)
-        for launch in _launches(deployment, data)
-    }
-    progress(f"starting {len(handles)} actors")
-    _await_serving(handles, progress)
+        if node:
+            options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node, soft=True)
+        self._handles[name] = ray.remote(launch.actor_class).options(**options).remote(launch.spec)
+
+    def await_serving(self, progress: Callable[[str], None]) -> None:
+        """Wait until the actors that were created serve.
+
+        Raises:
+            DefiniteError: E_STORE_REFUSED.
+            IndefiniteError: E_UNREACHABLE.
+        """
+        _await_serving(self._handles, progress)
+
+    def _launches(self) -> Iterator[_Launch]:
+        record = self.record
+        common = (self.place.data, record.namespace, record.run, self.settings.pack())
+        yield _Launch(LOG_ACTOR, TransactionLog, LogSpec(*common))
+        for service in self._app.services:
+            participant = ParticipantSpec(service.name, record.app, *common)
+            yield _Launch(service_actor(service.name), service.actor_class(), participant)
+        for index in range(record.shards):
+            shard = ShardSpec(index, record.shards, record.app, *common)
+            yield _Launch(shard_actor(index), Shard, shard)
+
+    def _environment(self) -> dict[str, Any]:
+        """Ray shows a runtime environment to all its users: it never has a password."""
+        if self._head.own or self.record.on_cluster:
+            return {}
+        variables = {
+            "PYTHONPATH": os.pathsep.join([*code_path(), *import_path()]),
+            CODE_PATH: os.pathsep.join(code_path()),
+        }
+        return {"runtime_env": {"env_vars": variables}}
 
 
-def _placement(launch: _Launch, settings: Settings, head: Head) -> dict[str, Any]:
-    """Return the resource that places an actor.
+def _placement(
+    launch: _Launch, settings: Settings, head: Head, *, is_shared: bool = False
+) -> dict[str, Any]:
+    """Return the options that place an actor.
 
-    It is the one that the settings name, else that of this node, which has the databases.
+    It runs on a node with the resource that the settings name. Without one it runs anywhere if the
+    place is shared, else on this node, which has the databases.
     """
     if head.own:
         return {}
     resource = settings.shard_resource if launch.actor_class is Shard else settings.store_resource
+    spread = _SPREAD if is_shared else {}
     if resource:
-        return {"resources": {resource: _RESOURCE_SHARE}}
+        return {"resources": {resource: _RESOURCE_SHARE}, **spread}
     # A node has this resource again after its raylet died
-    return {"resources": {f"node:{own_address()}": _RESOURCE_SHARE}}
+    return spread or {"resources": {f"node:{own_address()}": _RESOURCE_SHARE}}
 
 
 def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> None:
@@ -504,7 +650,8 @@ def _describe(status: dict[str, Any]) -> str:
     return str(status.get("detail") or status.get("state") or "no answer")
 
 
-def _kill(namespace: str, names: list[str]) -> None:
+def kill_actors(namespace: str, names: list[str]) -> None:
+    """End actors for good, as far as they exist."""
     for name in names if ray.is_initialized() else []:
         with contextlib.suppress(ValueError, RayError, ConnectionError):
             ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)

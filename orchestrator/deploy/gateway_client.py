@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION
+from raytx.orchestrator.deploy.record_watch import RecordWatch
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session
 from raytx.orchestrator.rpc.framing import (
@@ -43,6 +44,8 @@ REJOIN_S = 0.2
 # After so long without a deployment the client logs why its requests wait
 ABSENT_S = 5.0
 LEAVE_S_MAX = 2.0
+# How long the event loop waits for the record in a database
+RECORD_S_MAX = 0.02
 
 _READ_BYTES = 1 << 16
 
@@ -70,7 +73,7 @@ class GatewayTransport:
         stays: bool,
     ) -> None:
         self._place, self._record, self._began, self._ended = place, record, began, ended
-        self._stays = stays
+        self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
         self._session: Session | None = None
         self._connecting: asyncio.Task[Session] | None = None
         self._rejoining: asyncio.Task[None] | None = None
@@ -135,9 +138,8 @@ class GatewayTransport:
                 if self._stays and not record.keeper:
                     await self._register(session)
         except (OSError, TimeoutError) as error:
-            raise _unreachable(
-                f"the deployment on {self._place.path} does not answer ({error})"
-            ) from None
+            what = silence_of(record, f"the deployment on {self._place.data}")
+            raise _unreachable(f"{what} ({error})") from None
         restarted = record.run != self._record.run
         self._record, self._session, self._absent_since_s = record, session, 0.0
         if restarted:
@@ -155,7 +157,7 @@ class GatewayTransport:
         await asyncio.sleep(0)
         if self._presence.done():
             session.end()
-            raise _unreachable(f"the deployment on {self._place.path} is about to end")
+            raise _unreachable(f"the deployment on {self._place.data} is about to end")
 
     def _running(self) -> DeploymentRecord:
         """Return the record of the deployment that serves.
@@ -164,24 +166,24 @@ class GatewayTransport:
             IndefiniteError: E_UNREACHABLE: none does.
         """
         try:
-            record = self._place.running()
+            record = self._watch.running()
         except RaytxError as error:
             raise _unreachable(error.message) from None
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
-            raise _unreachable(f"no deployment serves on {self._place.path}")
+            raise _unreachable(f"no deployment serves on {self._place.data}")
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
-            text = f"another version of raytx runs on {self._place.path} now: restart this program"
+            text = f"another version of raytx runs on {self._place.data} now: restart this program"
             self._ended(text)
             raise _unreachable(text)
         return record
 
     def _note_absence(self, *, restarts: bool) -> None:
-        path, now_s = self._place.path, time.monotonic()
+        path, now_s = self._place.data, time.monotonic()
         if not self._record.keeper and not is_alive(self._record.owner):
             self._ended(
                 f"the deployment on {path} has ended "
-                f"(process {self._record.owner.pid}, see {path}/logs)"
+                f"(process {self._record.owner.pid}, see {self._place.path}/logs)"
             )
         elif restarts:
             self._absent_since_s = 0.0
@@ -202,14 +204,26 @@ class GatewayTransport:
         _retrieve_exception(connecting)
 
     def _lost(self) -> None:
-        if self._stays and not self._closed and not self._record.keeper and self._rejoining is None:
+        # On a cluster the actors of an old run may live on, so no call would ask for the new one
+        follows = self._record.on_cluster or (self._stays and not self._record.keeper)
+        if follows and not self._closed and self._rejoining is None:
             self._rejoining = asyncio.get_running_loop().create_task(self._rejoin())
 
     async def _rejoin(self) -> None:
-        """Reconnect to an embedded deployment that restarts, or learn that it has ended."""
+        """Reconnect to a deployment that restarts, or learn that it has ended."""
         # Another process starts it: there is no event to wait for
         await call_until_answered(self.session, REJOIN_S)
         self._rejoining = None
+
+
+def silence_of(record: DeploymentRecord, name: str) -> str:
+    """Say that the gateway of a deployment does not answer, and on a cluster what to do."""
+    if not record.on_cluster:
+        return f"{name} does not answer"
+    return (
+        f"the supervisor of {name} does not answer: check the network to {record.host}, or start "
+        "another one with `raytx up --address auto`"
+    )
 
 
 def ask(
@@ -228,9 +242,10 @@ def ask(
     answers: dict[int, bytes] = {}
     until_s = time.monotonic() + timeout_s
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as sock:
+        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+        with socket.socket(socket.AF_UNIX if address.path else family) as sock:
             sock.settimeout(timeout_s)
-            sock.connect(address.path)
+            sock.connect(address.path or (address.host, address.port))
             if not is_same_user(sock):
                 raise ConnectionRefusedError("another user's process listens there")
             sock.sendall(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))

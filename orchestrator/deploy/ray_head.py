@@ -191,13 +191,14 @@ def start_dashboard() -> None:
             ) from error
 
 
-def join(address: str, token_path: Path | None) -> Head:
+def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
     """Connect to a running cluster, or use the connection that this process has to it.
 
     Args:
         address: host:port of its GCS, or "auto".
         token_path: authentication token of a head of raytx; None for a cluster that the environment
             is meant for.
+        working_dir: a folder that Ray brings to this connection's tasks and actors.
 
     Raises:
         DefiniteError: E_CONFIG: this process is connected to another cluster.
@@ -207,7 +208,7 @@ def join(address: str, token_path: Path | None) -> Head:
         if ray.is_initialized():
             _refuse_other(address)
         else:
-            _connect(address, token_path)
+            _connect(address, token_path, working_dir)
         return _use()
 
 
@@ -251,6 +252,12 @@ def own_address() -> str:
     """Return the address of this process's node in its cluster."""
     own = ray.get_runtime_context().get_node_id()
     return str(next(node["NodeManagerAddress"] for node in ray.nodes() if node["NodeID"] == own))
+
+
+def is_own_node_alive() -> bool:
+    """Return whether the cluster still counts on the node that this process has joined it by."""
+    own = ray.get_runtime_context().get_node_id()
+    return any(node["Alive"] and node["NodeID"] == own for node in ray.nodes())
 
 
 def server_pids() -> dict[str, int]:
@@ -330,30 +337,38 @@ def _start(
     )
 
 
-def _connect(address: str, token_path: Path | None) -> None:
+def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
     _change_environment(
         changes_for_head(os.environ) | _authentication(token_path) if token_path else {}
     )
     try:
-        _probe(address)
-        context = _init(address)
+        # First, since for any failure `ray.init` retries for minutes
+        cluster_id(address)
+        context = _init(address, {"working_dir": working_dir} if working_dir else None)
     except Exception as error:
         _restore_environment()
         if isinstance(error, IndefiniteError):
             raise
         raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"Ray at {address}: {_first_line(error)}"
+            ErrorCode.UNREACHABLE,
+            f"Ray at {address}: {_first_line(error)} (this machine must be one of its nodes)",
         ) from error
     _Connection.ours = True
     _Connection.head = Head(context.address_info["gcs_address"], own=False)
 
 
-def _probe(address: str) -> None:
-    """Check first whether a head answers there: for any failure `ray.init` retries for minutes."""
+def cluster_id(address: str) -> bytes:
+    """Ask a head for the id of its cluster; one that has kept nothing has a new id.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE.
+        ConnectionError: "auto" finds no cluster.
+    """
     found = canonicalize_bootstrap_address(address)
     with init_grpc_channel(found, CHANNEL_OPTIONS) as channel:
         try:
-            NodeInfoGcsServiceStub(channel).GetClusterId(GetClusterIdRequest(), timeout=PROBE_S_MAX)
+            ask = NodeInfoGcsServiceStub(channel).GetClusterId
+            return bytes(ask(GetClusterIdRequest(), timeout=PROBE_S_MAX).cluster_id)
         except grpc.RpcError as error:
             raise IndefiniteError(
                 ErrorCode.UNREACHABLE, f"Ray at {address} {_refusal(error)}"
@@ -372,13 +387,15 @@ def _refusal(error: grpc.RpcError) -> str:
     )
 
 
-def _init(address: str) -> Any:
+def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
     main = threading.current_thread() is threading.main_thread()
     before = signal.getsignal(signal.SIGTERM) if main else None
     with warnings.catch_warnings():
         # A user of raytx can do nothing about Ray's warnings
         warnings.simplefilter("ignore")
-        context = ray.init(address, log_to_driver=False, logging_level=logging.ERROR)
+        context = ray.init(
+            address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=runtime_env
+        )
     if main and callable(before):
         # Ray replaces the handler; give the program its own back
         signal.signal(signal.SIGTERM, before)

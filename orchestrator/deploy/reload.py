@@ -17,7 +17,7 @@ from raytx.orchestrator.deploy.attachment import wait_for_deployment
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.processes import is_alive
+from raytx.orchestrator.storage.processes import is_alive, is_local
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
@@ -37,13 +37,14 @@ _POLL_S = 0.05
 
 
 def reload_code(
-    place: Place, progress: Callable[[str], None] = lambda _: None
+    place: Place, progress: Callable[[str], None] = lambda _: None, working_dir: str = ""
 ) -> DeploymentRecord | None:
     """Have the deployment on a data directory run the app's code as it is now.
 
     Args:
         place: of the deployment.
         progress: called with what is being done.
+        working_dir: on a cluster, the folder with the code; "" for where it came from before.
 
     Returns:
         The record of the restarted deployment; None if the code has not changed.
@@ -54,11 +55,32 @@ def reload_code(
         IndefiniteError: E_UNREACHABLE: nothing runs there, or the deployment did not start again.
     """
     record = wait_for_deployment(place)
+    if record.on_cluster:
+        from raytx.orchestrator.deploy.remote_control import reload_cluster  # noqa: PLC0415 - psycopg is an extra
+
+        found = reload_cluster(place, record, working_dir, progress)
+    else:
+        found = _reload_here(place, record, progress)
+    if found is not None and found.reload_error:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"the new code does not start, the old code runs again: {found.reload_error}",
+        )
+    return found
+
+
+def _reload_here(
+    place: Place, record: DeploymentRecord, progress: Callable[[str], None]
+) -> DeploymentRecord | None:
+    if not is_local(record.owner):
+        raise DefiniteError(
+            ErrorCode.CONFIG, f"the deployment on {place.data} runs on {record.host}: reload there"
+        )
     before = read_code(place.path, record.code)
     if before is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"the deployment on {place.path} has no copy of its code: use `raytx down` and "
+            f"the deployment on {place.data} has no copy of its code: use `raytx down` and "
             "`raytx up` instead",
         )
     progress("copying the app's code")
@@ -70,13 +92,7 @@ def reload_code(
     progress("starting everything again with the new code")
     _request(place.path, wanted)
     os.kill(record.owner.pid, RELOAD_SIGNAL)
-    found = _wait(place, record)
-    if found.code != wanted.digest:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"the new code does not start, the old code runs again: {found.reload_error}",
-        )
-    return found
+    return _wait(place, record)
 
 
 def wanted_code(data_dir: Path) -> DeployedCode:
@@ -156,6 +172,6 @@ def _wait(place: Place, before: DeploymentRecord) -> DeploymentRecord:
         time.sleep(_POLL_S)
     raise IndefiniteError(
         ErrorCode.UNREACHABLE,
-        f"the deployment on {place.path} did not start again: see {place.path}/logs, then "
+        f"the deployment on {place.data} did not start again: see {place.path}/logs, then "
         "`raytx down` and `raytx up`",
     )

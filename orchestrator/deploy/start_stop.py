@@ -21,7 +21,7 @@ from raytx.orchestrator.deploy.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import ask_to_end, end_process
+from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -48,6 +48,7 @@ def bring_up(
     foreground: bool = False,
     embedded: bool = False,
     code: str = "",
+    working_dir: str = "",
     progress: Callable[[str], None] = lambda _: None,
 ) -> tuple[DeploymentRecord, Supervisor]:
     """Start a supervisor and wait until its deployment serves.
@@ -65,6 +66,7 @@ def bring_up(
         embedded: the deployment ends with the last program that uses it, and not only when it is
             stopped.
         code: the copy of the app's code to run; "" for a new copy of its files.
+        working_dir: folder with the code for the nodes of a cluster; "" if they have it.
         progress: called with what is being done.
 
     Raises:
@@ -72,17 +74,10 @@ def bring_up(
         IndefiniteError: E_UNREACHABLE: the deployment did not start.
     """
     place.prepare()
-    command = [
-        sys.executable,
-        "-m",
-        "raytx.orchestrator.deploy.supervisor",
-        "--data",
-        str(place.path),
-        "--app",
-        app_path,
-        "--settings",
-        settings.model_dump_json(),
-    ]
+    command = [sys.executable, "-m", "raytx.orchestrator.deploy.supervisor"]
+    command += ["--data", str(place.path), "--app", app_path]
+    command += ["--settings", settings.model_dump_json()]
+    command += ["--working-dir", working_dir] if working_dir else []
     command += ["--dashboard"] if dashboard else []
     command += ["--address", address] if address else []
     command += ["--embedded"] if embedded else []
@@ -105,7 +100,7 @@ def bring_up(
     record = place.running()
     if record is None:
         raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"the deployment on {place.path} ended as soon as it served"
+            ErrorCode.UNREACHABLE, f"the deployment on {place.data} ended as soon as it served"
         )
     return record, supervisor
 
@@ -127,6 +122,12 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
             answer.
     """
     record = place.running()
+    if record is not None and (record.on_cluster or not is_local(record.owner)):
+        from raytx.orchestrator.deploy.remote_control import stop_remotely  # noqa: PLC0415 - psycopg is an extra
+
+        refuse_embedded(place, record)
+        stop_remotely(place, progress)
+        return True
     if record is not None:
         _end_supervisor(place, record, progress)
     if not place.path.is_dir():
@@ -157,7 +158,7 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else "unknown"
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
-        f"the deployment on {place.path} was started by a program, and ends with the last one "
+        f"the deployment on {place.data} was started by a program, and ends with the last one "
         f"that uses it: end these programs (pid {pids})",
     )
 

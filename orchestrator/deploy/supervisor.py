@@ -4,7 +4,7 @@ It runs as `python -m raytx.orchestrator.deploy.supervisor` and ends the deploym
 to. If the head loses its GCS or raylet, the supervisor ends everything and executes itself again:
 same pid, fresh process, same data. It joins and leaves another user's cluster, but never repairs
 it. The supervisor of an embedded deployment (`connect`) also ends when the last program that uses
-it has left, in whatever way.
+it has left, in whatever way. For PostgreSQL on a joined cluster, see `cluster_supervisor`.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from raytx.orchestrator.deploy.code_copy import (
     remove_other_code,
 )
 from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, check_open, wanted_code
-from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import DirectoryLock, Place
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 EXIT_REFUSED, EXIT_FAILED = 2, 3
 BACKOFF_S_MAX = 30.0
+# While the database is away, the pause between starts stays that after so many failures
+AWAY_FAILURES = 2
 # How long to wait until the services have applied what is decided; the next start finishes the rest
 FINISH_S_MAX = 5.0
 # A head that ran for so long does not count as a failed start
@@ -62,26 +64,35 @@ def main(arguments: Sequence[str] | None = None) -> int:
     reporter = _Reporter(options.report_fd)
     try:
         _pause(min(2.0**options.failures, BACKOFF_S_MAX) if options.failures else 0.0)
-        _supervise(options, reporter)
+        place = place_at(options.data)
+        place.prepare()
+        # Before anything slow, so that of several supervisors that start at once all but one fail
+        # at once
+        lock = place.lock(options.lock_fd)
+        if place.is_shared and options.address and not options.embedded:
+            from raytx.orchestrator.deploy.cluster_supervisor import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
+
+            return supervise_cluster(place, options, reporter.send, partial(_failed, reporter))
+        _supervise(place, lock, options, reporter)
     except Stopped:
         return 0
     except RaytxError as error:
-        _ignore_signals()
-        log_event("start_failed", level="ERROR", code=error.code, message=error.message)
-        reporter.send(
-            error=error.code, message=error.message, definite=isinstance(error, DefiniteError)
-        )
-        return EXIT_REFUSED if isinstance(error, DefiniteError) else EXIT_FAILED
+        return _failed(reporter, error)
     return 0
 
 
-def _supervise(options: argparse.Namespace, reporter: _Reporter) -> None:
+def _failed(reporter: _Reporter, error: RaytxError) -> int:
+    _ignore_signals()
+    log_event("start_failed", level="ERROR", code=error.code, message=error.message)
+    is_definite = isinstance(error, DefiniteError)
+    reporter.send(error=error.code, message=error.message, definite=is_definite)
+    return EXIT_REFUSED if is_definite else EXIT_FAILED
+
+
+def _supervise(
+    place: Place, lock: DirectoryLock, options: argparse.Namespace, reporter: _Reporter
+) -> None:
     settings = Settings.model_validate_json(options.settings)
-    place = place_at(options.data)
-    place.prepare()
-    # Before anything slow, so that of several supervisors that start at once all but one fail at
-    # once
-    lock = place.lock(options.lock_fd)
     configure_logging("keeper", options.data, settings.log_level)
     code = _deployed_code(options, place.path)
     from raytx.orchestrator.deploy.deployment import Supervision, start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
@@ -102,12 +113,22 @@ def _supervise(options: argparse.Namespace, reporter: _Reporter) -> None:
                     None if unused is None else partial(os.eventfd_write, unused, 1),
                     code,
                     options.reload_error,
+                    partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM),
                 ),
                 progress=lambda text: reporter.send(progress=text),
             )
         except RaytxError as error:
             if options.code_before:
                 _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
+            # It has served before, and its database is away
+            if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
+                _restart(
+                    options,
+                    lock.pass_on(),
+                    code.digest,
+                    failures=AWAY_FAILURES,
+                    reload_error=options.reload_error,
+                )
             raise
         stack.callback(_end, deployment)
         log_event(
@@ -186,7 +207,7 @@ def _reload(
         wanted = wanted_code(place.path)
         # From here on no new transaction can begin
         check_open(place, code, wanted)
-    except DefiniteError as error:
+    except RaytxError as error:
         _restart(options, lock, code.digest, reload_error=error.message)
     _restart(options, lock, wanted.digest, code_before=code.digest)
 
@@ -295,6 +316,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--app", required=True)
     parser.add_argument("--settings", default="{}", help="JSON")
     parser.add_argument("--address", help="of a Ray cluster to join")
+    parser.add_argument("--working-dir", default="", help="folder with the code for a cluster")
     parser.add_argument("--dashboard", action="store_true")
     parser.add_argument(
         "--embedded", action="store_true", help="end with the last program that uses it"

@@ -91,6 +91,11 @@ class SocketTransport:
         for connection in self._connections.values():
             connection.end()
 
+    def reconnect(self) -> None:
+        """Ask for every address again: actors of an earlier run may still answer."""
+        for connection in self._connections.values():
+            connection.end_session()
+
 
 class SocketPort:
     """Calls one method of one actor, over a socket where possible and else by the fallback.
@@ -173,6 +178,10 @@ class _ActorConnection:
         """Close the connection, if there is one."""
         if self._connecting is not None:
             self._connecting.cancel()
+        self.end_session()
+
+    def end_session(self) -> None:
+        """Close an open connection, but not one that is being made."""
         if self._session is not None:
             self._session.end()
 

@@ -22,7 +22,7 @@ FRAME_BYTES_MAX = 256 * 1024 * 1024
 # More than a frame adds to its payload
 ENVELOPE_BYTES = 1_024
 # Data that is not acknowledged for so long ends a connection: see tcp(7)
-TCP_SILENCE_MS_MAX = 10_000
+TCP_SILENCE_MS_MAX = 4_000
 _LENGTH_BYTES = 4
 # The argument of an actor's method
 Payload = bytes | int

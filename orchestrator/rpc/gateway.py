@@ -1,6 +1,6 @@
 """The way into a deployment for programs that are not connected to its Ray cluster.
 
-The supervisor listens on a Unix socket, whose address and token are in `deployment.json` (0600).
+The supervisor listens on a socket whose address and token are in the deployment's record.
 The gateway tells clients where the actors listen, carries the few calls that cannot go to them
 directly, and knows which programs use an embedded deployment.
 """
@@ -48,6 +48,7 @@ class Gateway:
         statuses: returns the status of every actor, within so many seconds.
         unused: called when the last user has left, or none has come at all; after that no other is
             let in.
+        for_any_host: whether to listen on the node's address, instead of a Unix socket.
     """
 
     def __init__(
@@ -55,7 +56,10 @@ class Gateway:
         transport: Callable[[], MakePort],
         statuses: Callable[[float], list[dict[str, Any]]],
         unused: Callable[[], None] | None = None,
+        *,
+        for_any_host: bool = False,
     ) -> None:
+        self._clients_host = "" if for_any_host else this_host()
         self._transport, self._ask_statuses, self._unused = transport, statuses, unused
         self._methods: dict[tuple[str, str], ActorPort] = {}
         self._users: Counter[int] = Counter()
@@ -88,7 +92,7 @@ class Gateway:
         self._make_port = self._transport()
         if self._unused is not None:
             self._loop.call_later(FIRST_USER_S_MAX, self._end_if_unused)
-        address: Address = ADDRESSES.decode(await self._endpoint.address(this_host()))
+        address: Address = ADDRESSES.decode(await self._endpoint.address(self._clients_host))
         return address
 
     async def _close(self) -> None:

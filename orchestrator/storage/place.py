@@ -99,6 +99,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
         servers: pids of the own head's GCS and raylet, by name.
         code: name of the copy of the app's code that runs, see `DeployedCode`; "" = none.
         reload_error: why the code of the last `raytx reload` does not run.
+        host: name of the owner's machine.
+        on_cluster: whether it outlives its owner: its place is shared, and any supervisor of a Ray
+            cluster keeps it running until `raytx down`.
+        code_before: on a cluster, the copy to run if `code` does not start.
     """
 
     schema: int
@@ -125,6 +129,9 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     servers: dict[str, int] = {}
     code: str = ""
     reload_error: str = ""
+    host: str = ""
+    on_cluster: bool = False
+    code_before: str = ""
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:
@@ -139,6 +146,7 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
         warnings=[],
         gateway=None,
         servers={},
+        on_cluster=False,
     )
 
 
@@ -248,6 +256,23 @@ class Place(ABC):
 
     def begin_run(self, run: str) -> None:  # noqa: B027 - on one machine the lock does that
         """Let only actors of this run open the stores from now on."""
+
+    def hold(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
+        """Keep other machines from starting a deployment here, until `release`; under the lock.
+
+        Args:
+            must_stop: called by another thread when another machine stops the deployment.
+
+        Raises:
+            DefiniteError: E_DATA_DIR_IN_USE.
+        """
+
+    def release(self) -> None:  # noqa: B027 - as above
+        """End `hold`."""
+
+    def code_archive(self, digest: str) -> bytes | None:  # noqa: ARG002 - for shared places
+        """The packed copy of an app's code that another machine has stored here."""
+        return None
 
     def losses(self) -> list[Loss]:
         """What failovers and restores have lost, the oldest first."""

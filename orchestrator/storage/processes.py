@@ -52,6 +52,11 @@ def is_alive(process: ProcessId) -> bool:
     return identify(process.pid) == process
 
 
+def is_local(process: ProcessId) -> bool:
+    """Whether a process belongs to this boot and pid namespace, so that it can be checked here."""
+    return (process.boot, process.namespace) == (boot_id(), _pid_namespace())
+
+
 def ask_to_end(process: ProcessId, wait_s: float) -> bool:
     """Send SIGTERM to exactly this process and wait for its end; returns whether it has ended."""
     try:
@@ -85,7 +90,7 @@ def end_process(
         Whether the process has ended. False also for a process of another machine, boot or pid
         namespace, which cannot be checked from here.
     """
-    if (process.boot, process.namespace) != (boot_id(), _pid_namespace()):
+    if not is_local(process):
         return False
     try:
         pidfd = os.pidfd_open(process.pid)

@@ -4,14 +4,29 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, Loss, Manifest, Place
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    DeploymentRecord,
+    Loss,
+    Manifest,
+    Place,
+)
 from raytx.orchestrator.storage.postgres.histories import enter_history, read_losses
+from raytx.orchestrator.storage.postgres.lease import (
+    POLL_S,
+    Lease,
+    LeaseState,
+    overwrite_record,
+    read_lease,
+)
 from raytx.orchestrator.storage.postgres.loading import load_schema, unload_schema
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
 from raytx.orchestrator.storage.postgres.schema import (
@@ -27,13 +42,22 @@ from raytx.orchestrator.storage.postgres.snapshot import (
     snapshots_of_all,
 )
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.storage.processes import is_alive, this_process
 from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
+
+# How long a supervisor waits until the database has its record, and a new run
+WRITE_S_MAX, BEGIN_S_MAX = 2.0, 30.0
+# A deployment that ends with its supervisor counts as ended when that is silent for so long
+SILENT_S_MAX = 15.0
 
 
 class PostgresPlace(Place):
     """A deployment in PostgreSQL; its directory on this machine has nothing that must last.
 
     Every method that asks the server may raise E_UNREACHABLE, an `IndefiniteError`.
+
+    Attributes:
+        lease: of a supervisor; record and run are then written under it.
     """
 
     is_shared = True
@@ -41,6 +65,7 @@ class PostgresPlace(Place):
     def __init__(self, url: DatabaseUrl) -> None:
         super().__init__(url.directory())
         self.url, self.data = url, url.text
+        self.lease: Lease | None = None
 
     def exists(self) -> bool:
         return self.manifest() is not None
@@ -108,8 +133,90 @@ class PostgresPlace(Place):
             )
 
     def begin_run(self, run: str) -> None:
+        if self.lease is None:
+            with borrowed(self.url) as connection:
+                connection.rows("UPDATE deployment SET run = ?", [run])
+        elif not self.lease.write(BEGIN_S_MAX, run=run):
+            why = "another supervisor has taken over" if self.lease.is_lost else "no answer"
+            raise IndefiniteError(ErrorCode.UNREACHABLE, f"{self.data}: no run can begin: {why}")
+
+    def hold(self, must_stop: Callable[[], None]) -> None:
+        if not self.exists():
+            self.create_stores(())
+        lease = Lease(self.url, must_stop)
+        while True:
+            state = read_lease(self.url)
+            record = self.running_in(state)
+            if record is not None and record.owner != this_process():
+                raise self.in_use(record)
+            if lease.try_take(state):
+                self.lease = lease
+                return
+            time.sleep(POLL_S)
+
+    def release(self) -> None:
+        lease, self.lease = self.lease, None
+        if lease is not None:
+            lease.release(WRITE_S_MAX)
+
+    def in_use(self, record: DeploymentRecord) -> DefiniteError:
+        """The error for a second deployment."""
+        where = f"the Ray cluster {record.address}" if record.on_cluster else record.host
+        return DefiniteError(
+            ErrorCode.DATA_DIR_IN_USE,
+            f"a deployment runs on {self.data} already (on {where}): use that one, stop it "
+            "(`raytx down`), or name another schema",
+        )
+
+    def record(self) -> DeploymentRecord | None:
+        try:
+            return self._running_here() or read_lease(self.url).record
+        except IndefiniteError:
+            if (last := super().record()) is None:
+                raise
+            return last
+
+    def running(self) -> DeploymentRecord | None:
+        return self._running_here() or self.running_in(read_lease(self.url))
+
+    def running_in(self, state: LeaseState) -> DeploymentRecord | None:
+        """`running`, by a state that was just read."""
+        record = state.record
+        if record is None or record.state == "stopped":
+            return None
+        is_owned = state.holder == record.owner and state.is_held(SILENT_S_MAX)
+        return record if record.on_cluster or is_owned else None
+
+    def write_record(self, record: DeploymentRecord) -> None:
+        if self.lease is None:
+            overwrite_record(self.url, record)
+        else:
+            self.lease.write(WRITE_S_MAX, record=record)
+        super().write_record(record)
+
+    def store_code(self, digest: str, archive: bytes) -> None:
+        """Store a packed copy of the app's code, and delete those that nothing names any more."""
         with borrowed(self.url) as connection:
-            connection.rows("UPDATE deployment SET run = ?", [run])
+            connection.rows(
+                "DELETE FROM code USING deployment WHERE digest NOT IN (?, request) "
+                "AND strpos(record, digest) = 0",
+                [digest],
+            )
+            connection.rows(
+                "INSERT INTO code VALUES (?, ?) ON CONFLICT DO NOTHING", [digest, archive]
+            )
+
+    def code_archive(self, digest: str) -> bytes | None:
+        with borrowed(self.url) as connection:
+            rows = connection.rows("SELECT archive FROM code WHERE digest = ?", [digest])
+        return rows[0][0] if rows else None
+
+    def _running_here(self) -> DeploymentRecord | None:
+        """A deployment that ends with a process of this machine is found without the server."""
+        record = super().record()
+        if record is None or record.state == "stopped" or record.on_cluster:
+            return None
+        return record if is_alive(record.owner) else None
 
     def losses(self) -> list[Loss]:
         with borrowed(self.url) as connection:

@@ -40,8 +40,15 @@ _DEPLOYMENT: Final = f"""
 CREATE TABLE deployment (
     one boolean PRIMARY KEY DEFAULT true CHECK (one),
     schema {_NUMBER},
-    run {_TEXT} DEFAULT ''  -- only its actors may open a store; '' = any
+    run {_TEXT} DEFAULT '',  -- only its actors may open a store; '' = any
+    record {_TEXT} DEFAULT '',  -- JSON; this column and those below: see lease.py
+    holder {_TEXT} DEFAULT '',
+    term {_NUMBER} DEFAULT 0,
+    renewals {_NUMBER} DEFAULT 0,
+    renewed timestamptz NOT NULL DEFAULT now(),
+    request {_TEXT} DEFAULT ''
 );
+CREATE TABLE code (digest {_TEXT} PRIMARY KEY, archive bytea NOT NULL);  -- of --working-dir
 INSERT INTO deployment (schema) VALUES ({SCHEMA_VERSION});
 CREATE TABLE catalog (
     store bigint PRIMARY KEY,

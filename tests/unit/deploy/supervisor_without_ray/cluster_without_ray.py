@@ -28,6 +28,7 @@ class Supervision(NamedTuple):
     unused: Any = None
     code: Any = None
     reload_error: str = ""
+    must_stop: Any = None
 
 
 class Deployment:

@@ -1,0 +1,388 @@
+"""The supervisor of a deployment in PostgreSQL on a joined Ray cluster; it holds nothing.
+
+The record in the database says what has to run. The supervisor with the lease serves the gateway,
+adopts the run that Ray has, and begins a new one where Ray has none. The others stand by. A
+supervisor that ends leaves the actors running: only `raytx down` stops the deployment.
+
+Ray ends a driver that has lost its GCS. So a child process does all of this, and is started again.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import threading
+import time
+import traceback
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.deploy.actor_repair import ActorRepair, has_actor
+from raytx.orchestrator.deploy.attachment import actor_names
+from raytx.orchestrator.deploy.code_copy import (
+    CodeCopier,
+    DeployedCode,
+    entries_of,
+    fetch_code,
+    pack_code,
+)
+from raytx.orchestrator.deploy.deployment import (
+    Launcher,
+    Supervision,
+    checked_app,
+    kill_actors,
+    new_record,
+    on_head,
+    open_gateway,
+)
+from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.ray_head import Head, cluster_id, is_own_node_alive, join
+from raytx.orchestrator.deploy.reload import check_open
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.import_path import CODE_PATH, import_path
+from raytx.orchestrator.runtime.app import same_app
+from raytx.orchestrator.storage.place import DeploymentRecord, stopped
+from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
+from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, PostgresPlace
+from raytx.orchestrator.storage.processes import wait_for_end
+from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Callable
+
+    from raytx.orchestrator.storage.place import Place
+
+# Exit codes of the child: start it again at once; no supervisor is needed any more. Ray uses 0 and 1.
+_AGAIN, _DONE = 75, 76
+RETRY_S = 1.0
+# Between two looks at the cluster and its actors: Ray has no events for them
+LOOK_S = 1.0
+END_S_MAX = 5.0
+
+
+def supervise_cluster(
+    place: Place,
+    options: argparse.Namespace,
+    report: Callable[..., None],
+    failed: Callable[[RaytxError], int],
+) -> int:
+    """Supervise until the deployment is stopped, or a signal handler raises; returns an exit code.
+
+    Args:
+        place: of the deployment.
+        options: of the supervisor's command line.
+        report: sends a message to the process that started this one.
+        failed: reports an error, and returns its exit code.
+    """
+    assert isinstance(place, PostgresPlace)
+    # Shared with the children: once one has served or stood by, no error ends the supervisor
+    has_started = mmap.mmap(-1, 1)
+    while True:
+        child = os.fork()
+        if not child:
+            _Supervisor(place, options, report, has_started).run(failed)
+        code = _wait_for_child(child)
+        if code == _DONE:
+            return 0
+        if code != _AGAIN:
+            if not has_started[0]:
+                return max(code, 1)
+            time.sleep(RETRY_S)
+
+
+def _wait_for_child(child: int) -> int:
+    pidfd = os.pidfd_open(child)
+    try:
+        wait_for_end([pidfd])
+    finally:
+        os.kill(child, signal.SIGTERM)
+        # A call to a GCS that is away does not end at a signal
+        if not wait_for_end([pidfd], END_S_MAX):
+            os.kill(child, signal.SIGKILL)
+        os.close(pidfd)
+        _, status = os.waitpid(child, 0)
+    return os.waitstatus_to_exitcode(status)
+
+
+class _Supervisor:
+    """One child process: one connection to Ray, one version of the code, at most one lease."""
+
+    def __init__(
+        self,
+        place: PostgresPlace,
+        options: argparse.Namespace,
+        report: Callable[..., None],
+        has_started: mmap.mmap,
+    ) -> None:
+        self._place, self._options, self._report = place, options, report
+        self._has_started, self._parent = has_started, os.getppid()
+        self._settings = Settings.model_validate_json(options.settings)
+        self._lease = place.lease = Lease(place.url)
+        self._code: DeployedCode
+        self._head: Head
+
+    def run(self, failed: Callable[[RaytxError], int]) -> NoReturn:
+        # What remains is a signal
+        code = _DONE
+        try:
+            configure_logging("keeper", self._place.path, self._settings.log_level)
+            self._supervise()
+        except RaytxError as error:
+            code = failed(error)
+        except Exception:  # noqa: BLE001 - whatever Ray raises, the next child starts afresh
+            traceback.print_exc()
+            code = 1
+        finally:
+            self._exit(code)
+
+    def _supervise(self) -> None:
+        self._code = self._choose_code(self._wanted(self._read_patiently()))
+        entries = entries_of(self._place.path, self._code)
+        os.environ[CODE_PATH] = os.pathsep.join(entries)
+        self._progress(f"joining Ray at {self._options.address}")
+        self._await_head()
+        self._head = join(self._options.address, None, *entries)
+        watch = partial(self._watch_head, cluster_id(self._head.address))
+        threading.Thread(target=watch, name="raytx-head", daemon=True).start()
+        if not self._has_started[0]:
+            self._place.create_stores((), self._progress)
+        wanted = self._stand_by()
+        if wanted is not None:
+            self._obey(wanted)
+        self._serve(self._start() if wanted is None else self._resume(wanted))
+
+    def _read_patiently(self) -> DeploymentRecord | None:
+        while self._has_started[0]:
+            with suppress(IndefiniteError):
+                return self._place.running()
+            self._pause(RETRY_S)
+        return self._place.running()
+
+    def _await_head(self) -> None:
+        """After the first start, wait for a head that is away."""
+        while self._has_started[0]:
+            with suppress(IndefiniteError, ConnectionError):
+                cluster_id(self._options.address)
+                return
+            self._pause(RETRY_S)
+            self._wanted(self._read_patiently())
+
+    def _wanted(self, running: DeploymentRecord | None) -> DeploymentRecord | None:
+        """Return the record of what has to run; None where this supervisor's options say that."""
+        if self._has_started[0]:
+            if running is None or not running.on_cluster:
+                log_event("stopped", status="stopped")
+                self._exit(_DONE)
+        elif running is not None:
+            if not running.on_cluster:
+                raise self._place.in_use(running)
+            refuse_other_options(self._place, running, self._options.app, self._settings)
+        return running
+
+    def _choose_code(self, wanted: DeploymentRecord | None) -> DeployedCode:
+        place, options = self._place, self._options
+        code = fetch_code(place, wanted.code if wanted else options.code)
+        if code is not None and (self._has_started[0] or code.working_dir):
+            return code
+        # Also for a standby, which shows that this machine can import the app
+        copier = CodeCopier(place.path, options.app, import_path(), options.working_dir)
+        with closing(copier):
+            copied = copier.wait()
+        return code if wanted and code else copied
+
+    def _stand_by(self) -> DeploymentRecord | None:
+        """Wait for the lease; returns what has to run."""
+        while True:
+            with suppress(*([IndefiniteError] if self._has_started[0] else [])):
+                state = read_lease(self._place.url)
+                wanted = self._wanted(self._place.running_in(state))
+                if wanted is not None and wanted.code != self._code.digest:
+                    self._copy_of(wanted.code)
+                    self._exit(_AGAIN)
+                if self._lease.try_take(state):
+                    return wanted
+                if wanted is not None and wanted.state == "serving" and self._lease.saw_renewal:
+                    self._note_start(wanted, f"standing by for the supervisor on {wanted.host}")
+            self._check_node()
+            self._pause(POLL_S)
+
+    def _start(self) -> Launcher:
+        """Start a deployment that was stopped; if that fails, it is stopped again."""
+        last = clean_up(self._place) or self._place.record()
+        launcher = self._plan(self._options.app, self._settings)
+        launcher.check_nodes(self._progress)
+        self._place.store_code(self._code.digest, pack_code(self._place.path, self._code))
+        try:
+            self._begin(launcher, last)
+            launcher.await_serving(self._progress)
+        except BaseException:
+            self._stop(launcher.record)
+            raise
+        return launcher
+
+    def _resume(self, wanted: DeploymentRecord) -> Launcher:
+        """Adopt the run that Ray has, or begin a new one."""
+        if wanted.code_before:
+            return self._try_new_code(wanted)
+        launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
+        launcher.record = replace(launcher.record, reload_error=wanted.reload_error)
+        names = actor_names(wanted)
+        is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
+        is_kept = wanted.state == "serving" and any(has_actor(wanted.namespace, n) for n in names)
+        if is_same and is_kept:
+            launcher.record = replace(launcher.record, run=wanted.run, namespace=wanted.namespace)
+            self._place.begin_run(wanted.run)
+        else:
+            # Nobody waits for the actors: their nodes may join later
+            self._begin(launcher, wanted)
+        return launcher
+
+    def _try_new_code(self, wanted: DeploymentRecord) -> Launcher:
+        """Begin a run after `raytx reload`; if it does not serve, the old code starts again."""
+        try:
+            launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
+            launcher.check_nodes(self._progress)
+            launcher.record = replace(launcher.record, code_before=wanted.code_before)
+            self._begin(launcher, wanted)
+            wanted = launcher.record
+            launcher.await_serving(self._progress)
+        except RaytxError as error:
+            log_event("reload_failed", level="WARNING", message=error.message)
+            old = replace(wanted, code=wanted.code_before, code_before="")
+            self._place.write_record(replace(old, reload_error=error.message))
+            self._exit(_AGAIN)
+        return launcher
+
+    def _plan(self, app_path: str, settings: Settings) -> Launcher:
+        app = checked_app(app_path, settings)
+        manifest = self._place.create_stores(app.by_service, self._progress)
+        supervision = Supervision(stays=True, code=self._code)
+        record = new_record(manifest.log, app, app_path, settings, supervision)
+        record = replace(on_head(record, self._head, []), on_cluster=True)
+        return Launcher(self._place, record, app, self._head)
+
+    def _begin(self, launcher: Launcher, last: DeploymentRecord | None) -> None:
+        self._place.write_record(launcher.record)
+        self._place.begin_run(launcher.record.run)
+        if last is not None:
+            kill_actors(last.namespace, actor_names(last))
+        launcher.create_all(self._progress)
+
+    def _serve(self, launcher: Launcher) -> NoReturn:
+        gateway = open_gateway(self._place, launcher.record)
+        record = replace(launcher.record, state="serving", gateway=gateway.address, code_before="")
+        self._place.write_record(record)
+        log_event("serving", status="serving", address=record.address, run=record.run)
+        for text in record.warnings:
+            log_event("exposed", level="WARNING", message=text)
+        self._note_start(record)
+        actors = ActorRepair(launcher, lambda: self._lease.is_current)
+        while True:
+            self._pause(LOOK_S)
+            self._obey(record)
+            self._check_node()
+            actors.repair()
+
+    def _obey(self, record: DeploymentRecord) -> None:
+        """Carry out what `raytx down` or `raytx reload` has asked for."""
+        request = self._lease.request
+        if request == STOP:
+            self._stop(record)
+            self._exit(_DONE)
+        if not request:
+            return
+        log_event("reloading", message=f"the deployed code {record.code} is replaced")
+        record = replace(record, state="starting", gateway=None, reload_error="")
+        if self._lease.write(BEGIN_S_MAX, record=record):
+            kill_actors(record.namespace, actor_names(record))
+            try:
+                # From here on no new transaction can begin
+                check_open(self._place, self._code, self._copy_of(request))
+                record = replace(
+                    record, code=request, code_before=record.code_before or record.code
+                )
+            except DefiniteError as error:
+                record = replace(record, reload_error=error.message)
+            self._lease.write(BEGIN_S_MAX, record=record, answered=request)
+        self._exit(_AGAIN)
+
+    def _copy_of(self, digest: str) -> DeployedCode:
+        code = fetch_code(self._place, digest)
+        if code is None:
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"the database lacks the code {digest}: use `raytx down` and `raytx up`",
+            )
+        return code
+
+    def _stop(self, record: DeploymentRecord) -> None:
+        kill_actors(record.namespace, actor_names(record))
+        self._place.write_record(stopped(record))
+        log_event("stopped", status="stopped")
+
+    def _watch_head(self, joined: bytes) -> None:
+        """In a thread, since calls to Ray block while its GCS is away."""
+        while not self._lease.is_lost:
+            self._pause(LOOK_S)
+            with suppress(IndefiniteError):
+                if cluster_id(self._head.address) != joined:
+                    log_event("head_lost", level="ERROR", message="Ray's new head knows no actor")
+                    self._exit(_AGAIN)
+        log_event("superseded", level="WARNING", message="this supervisor has lost the lease")
+        self._exit(_AGAIN)
+
+    def _check_node(self) -> None:
+        if not is_own_node_alive():
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "Ray has given up this supervisor's node")
+
+    def _note_start(self, record: DeploymentRecord, remark: str = "") -> None:
+        if not self._has_started[0]:
+            self._has_started[0] = 1
+            if remark:
+                self._progress(remark)
+            self._report(serving=record.namespace)
+
+    def _progress(self, text: str) -> None:
+        self._report(progress=text)
+
+    def _pause(self, seconds: float) -> None:
+        time.sleep(seconds)
+        if os.getppid() != self._parent:
+            self._exit(_DONE)
+
+    def _exit(self, code: int) -> NoReturn:
+        try:
+            self._lease.release(WRITE_S_MAX)
+        finally:
+            # Ray's own shutdown would wait for a lost GCS
+            os._exit(code)
+
+
+def refuse_other_options(
+    place: Place, running: DeploymentRecord, app_path: str, settings: Settings
+) -> None:
+    """Refuse a further supervisor that asks for another app or other settings than those that run.
+
+    Raises:
+        DefiniteError: E_CONFIG, naming what differs.
+    """
+    has = Settings.model_validate(running.settings)
+    other = [] if same_app(app_path, running.app) else ["app"]
+    # Simulated failures are no default of a later start
+    other += [
+        name
+        for name, value in settings
+        if value != getattr(has, name) and (value or name != "faults")
+    ]
+    if other:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"{', '.join(other)}: the deployment on {place.data} runs with another value: leave "
+            "the option out to add a supervisor, or run `raytx down` first",
+        )

@@ -1,0 +1,133 @@
+"""`raytx down` and `raytx reload` for a supervisor on any machine, by way of the database."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import psutil
+
+from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
+from raytx.orchestrator.deploy.reload import RELOAD_S_MAX, check_open
+from raytx.orchestrator.deploy.start_stop import KILL_S_MAX, STOP_S_MAX
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
+from raytx.orchestrator.storage.postgres.lease import (
+    LEASE_S,
+    POLL_S,
+    STOP,
+    LeaseState,
+    read_lease,
+    send_request,
+)
+from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.orchestrator.storage.tables import StoreError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
+    """Have the supervisor stop the deployment; without one, take the stores from the actors.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE, the database does not answer.
+    """
+    assert isinstance(place, PostgresPlace)
+    progress("asking the supervisor to stop the deployment")
+    send_request(place.url, STOP)
+    state = _wait(place, lambda now: now.request != STOP or not now.is_held(LEASE_S), STOP_S_MAX)
+    if state.request == STOP and state.record is not None and state.record.state != "stopped":
+        progress("no supervisor answers: closing the stores to the actors")
+        _fence(place, state.record)
+        if not _remove_actors(state.record):
+            progress("actors that are left cannot write; the next `raytx up` removes them")
+    # A supervisor on this machine ends at its next look at the record
+    _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
+
+
+def reload_cluster(
+    place: Place, record: DeploymentRecord, working_dir: str, progress: Callable[[str], None]
+) -> DeploymentRecord | None:
+    """Reload a deployment on a cluster; see `reload_code`.
+
+    Code that is installed on the nodes cannot be compared from here, so it always restarts.
+    """
+    assert isinstance(place, PostgresPlace)
+    before = fetch_code(place, record.code)
+    assert before is not None
+    working_dir = working_dir or before.working_dir
+    if working_dir and not Path(working_dir).is_dir():
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"--working-dir: the code came from {working_dir}, which this machine lacks: name the "
+            "folder with the new code",
+        )
+    progress("checking the app's code")
+    with closing(CodeCopier(place.path, record.app, import_path(), working_dir)) as copying:
+        wanted = copying.wait()
+    if working_dir and wanted.digest == record.code:
+        return None
+    check_open(place, before, wanted)
+    if not read_lease(place.url).is_held(LEASE_S):
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)",
+        )
+    progress("starting everything again with the new code")
+    place.store_code(wanted.digest, pack_code(place.path, wanted))
+    send_request(place.url, wanted.digest)
+    state = _wait(place, _is_settled, RELOAD_S_MAX)
+    if state.request or state.record is None or state.record.state != "serving":
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"the deployment on {place.data} did not start again: see its supervisor's log",
+        )
+    return state.record
+
+
+def _is_settled(state: LeaseState) -> bool:
+    has_started = state.record is not None and state.record.state != "starting"
+    return has_started and state.request in ("", STOP)
+
+
+def _wait(place: PostgresPlace, is_done: Callable[[LeaseState], bool], wait_s: float) -> LeaseState:
+    until_s = time.monotonic() + wait_s
+    while not is_done(state := read_lease(place.url)) and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+    return state
+
+
+def _fence(place: Place, record: DeploymentRecord) -> None:
+    """Take the lease away, and open every store for a run without actors."""
+    # It counts as running until that is done, so that a command that failed can be repeated
+    place.write_record(record)
+    place.begin_run(run := uuid.uuid4().hex)
+    openers = [partial(place.open_service, name) for name in record.services]
+    try:
+        for open_store in (place.open_log, *openers):
+            # No actor can open a damaged store either
+            with suppress(DefiniteError):
+                open_store(run).close()
+    except StoreError as error:
+        raise IndefiniteError(ErrorCode.UNREACHABLE, f"{error}: repeat `raytx down`") from error
+    place.write_record(stopped(record))
+
+
+def _remove_actors(record: DeploymentRecord) -> bool:
+    """Only a node of the cluster can join it."""
+    names = (process.info["name"] for process in psutil.process_iter(["name"]))
+    if record.own_head or not record.address or "raylet" not in names:
+        return False
+    from raytx.orchestrator.deploy.deployment import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+
+    try:
+        remove_actors(record)
+    except RaytxError:
+        return False
+    return True

@@ -1,0 +1,220 @@
+"""The lease of a deployment's supervisor: one at a time writes the record and begins runs.
+
+Every holder has a higher term than the one before, and writes only while there is no higher one.
+Each renewal writes record and run again, so a failover cannot lose them. The lease keeps
+supervisors from fighting; the books do not depend on it, since the stores have their claims.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.postgres.schema import read_catalog
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+RENEW_S = 1.0
+# A lease that is not renewed for so long, while the database answers, may be taken
+LEASE_S = 5.0
+# Between two reads by a process that waits; notifications would not pass a connection pooler
+POLL_S = 0.25
+# A request to the holder; any other one names the code to reload
+STOP: Final = "stop"
+# By the clock too: a failover may have lost the newest term
+_NEXT_TERM: Final = "term = greatest(term + 1, (extract(epoch FROM now()) * 1000)::bigint)"
+_READ: Final = (
+    "SELECT record, holder, term, renewals, extract(epoch FROM now() - renewed)::float8, request "
+    "FROM deployment"
+)
+# An unchanged record keeps its stored value, which is not written again
+_RENEW: Final = """
+UPDATE deployment SET term = $1, holder = $2, renewals = renewals + 1, renewed = now(),
+    record = CASE WHEN $3 IN ('', record) THEN record ELSE $3 END,
+    run = CASE WHEN $4 = '' THEN run ELSE $4 END,
+    request = CASE WHEN request = $5 THEN '' ELSE request END
+WHERE term <= $1 RETURNING request"""
+
+
+class LeaseState(NamedTuple):
+    """What the database says of a deployment and its supervisor.
+
+    Attributes:
+        record: None before the first start.
+        holder: None where the lease was released.
+        term, renewals: change whenever the lease is taken or renewed.
+        age_s: since the last renewal.
+        request: what a command has asked of the holder.
+    """
+
+    record: DeploymentRecord | None = None
+    holder: ProcessId | None = None
+    term: int = 0
+    renewals: int = 0
+    age_s: float = 0.0
+    request: str = ""
+
+    def is_held(self, age_s_max: float = float("inf")) -> bool:
+        """Whether its holder may live; only one on this machine can be checked."""
+        if self.holder is None:
+            return False
+        return is_alive(self.holder) if is_local(self.holder) else self.age_s < age_s_max
+
+
+def read_lease(url: DatabaseUrl) -> LeaseState:
+    """Read the state; errors as of `borrowed`, as in all of this file."""
+    with borrowed(url) as connection:
+        if not read_catalog(connection, url):
+            return LeaseState()
+        ((record, holder, *rest),) = connection.rows(_READ)
+    return LeaseState(
+        msgspec.json.decode(record, type=DeploymentRecord) if record else None,
+        msgspec.json.decode(holder, type=ProcessId) if holder else None,
+        *rest,
+    )
+
+
+def send_request(url: DatabaseUrl, request: str) -> None:
+    """Ask the holder, or the next one, to stop or to reload."""
+    with borrowed(url) as connection:
+        connection.rows("UPDATE deployment SET request = ? WHERE request <> ?", [request, STOP])
+
+
+def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:
+    """Write the record without the lease, which its holder loses."""
+    with borrowed(url) as connection:
+        connection.rows(
+            f"UPDATE deployment SET {_NEXT_TERM}, holder = '', record = ?",  # noqa: S608 - a constant
+            [_json(record)],
+        )
+
+
+class Lease:
+    """This process's lease; once it is taken, a thread renews it.
+
+    Args:
+        url: of the deployment.
+        must_stop: called once by that thread when the lease is lost, or a command asks to stop.
+
+    Attributes:
+        request: what a command has asked; "" = nothing.
+        is_lost: whether another process has taken it since.
+        saw_renewal: whether `try_take` has seen that another holder lives.
+    """
+
+    def __init__(self, url: DatabaseUrl, must_stop: Callable[[], None] = lambda: None) -> None:
+        self._url, self._must_stop = url, must_stop
+        self.request, self.is_lost, self.saw_renewal = "", False, False
+        self._term, self._holder = 0, _json(this_process())
+        self._record = self._run = self._answered = ""
+        # Changes of these values, and how many of them the database has
+        self._changes = self._written = 0
+        self._renewed_s = 0.0
+        self._seen: tuple[int, int] | None = None
+        self._seen_s = self._looked_s = 0.0
+        self._changed = threading.Condition()
+
+    def try_take(self, state: LeaseState) -> bool:
+        """Take the lease if it is free, or if repeated calls have seen no renewal for `LEASE_S`.
+
+        Its age does not tell: after an outage of the database every lease is old.
+
+        Args:
+            state: just read.
+        """
+        now_s, seen = time.monotonic(), (state.term, state.renewals)
+        self.saw_renewal |= self._seen not in (None, seen)
+        if seen != self._seen or now_s - self._looked_s > 2 * RENEW_S:
+            self._seen, self._seen_s = seen, now_s
+        self._looked_s = now_s
+        if state.is_held() and state.holder != this_process() and now_s - self._seen_s < LEASE_S:
+            return False
+        is_open = state.record is not None and state.record.on_cluster
+        with borrowed(self._url) as connection:
+            taken = connection.rows(
+                f"UPDATE deployment SET {_NEXT_TERM}, holder = ?, renewed = now(), "  # noqa: S608 - a constant
+                "request = CASE WHEN ? THEN request ELSE '' END "
+                "WHERE term = ? AND renewals = ? RETURNING term, request",
+                [self._holder, is_open, *seen],
+            )
+        if taken:
+            (self._term, self.request), self._renewed_s = taken[0], now_s
+            threading.Thread(target=self._keep, name="raytx-lease", daemon=True).start()
+        return bool(taken)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether it was renewed so recently that no other supervisor can have taken it."""
+        return not self.is_lost and time.monotonic() - self._renewed_s < LEASE_S
+
+    def write(
+        self,
+        wait_s: float,
+        *,
+        record: DeploymentRecord | None = None,
+        run: str = "",
+        answered: str = "",
+    ) -> bool:
+        """Have the thread write values; returns whether the database had them in time.
+
+        Args:
+            wait_s: how long to wait; the thread keeps trying after that.
+            record: of the deployment.
+            run: whose actors may open the stores.
+            answered: a request that is carried out.
+        """
+        with self._changed:
+            self._record = _json(record) if record else self._record
+            self._run, self._answered = run or self._run, answered
+            self._changes += 1
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self.is_lost or self._written == self._changes, wait_s)
+            return self._written == self._changes
+
+    def release(self, wait_s: float) -> None:
+        """Let another supervisor take it at once; without the database it expires."""
+        with self._changed:
+            if self._term and self._holder:
+                self._holder = ""
+                self.write(wait_s, answered=self._answered)
+
+    def _keep(self) -> None:
+        is_last = has_called = False
+        while not (is_last or self.is_lost):
+            with self._changed:
+                changes, is_last = self._changes, not self._holder
+                values = [self._term, self._holder, self._record, self._run, self._answered]
+            # The database may be away for any time
+            with suppress(RaytxError):
+                self._renew(values, changes)
+            if (self.is_lost or self.request == STOP) and self._holder and not has_called:
+                has_called = True
+                self._must_stop()
+            with self._changed:
+                if self._changes == changes:
+                    self._changed.wait(RENEW_S)
+
+    def _renew(self, values: list[object], changes: int) -> None:
+        began_s = time.monotonic()
+        with borrowed(self._url) as connection:
+            rows = connection.rows(_RENEW, values)
+        with self._changed:
+            if rows:
+                self.request, self._written, self._renewed_s = rows[0][0], changes, began_s
+            self.is_lost = not rows
+            self._changed.notify_all()
+
+
+def _json(value: msgspec.Struct) -> str:
+    return msgspec.json.encode(value).decode()
