@@ -23,6 +23,12 @@ PROVE = "Test"
 
 cli = build_cli(DEFAULT_APP)
 
+Nodes = Annotated[
+    int | None,
+    typer.Option(
+        min=3, max=16, help="Instead: kill one of so many nodes on PostgreSQL every 30 s."
+    ),
+]
 AppPath = Annotated[
     str | None,
     typer.Option(
@@ -42,6 +48,7 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
             min=0.1, max=600, help="Time for faults; start, recovery and checks add to it."
         ),
     ] = 1.0,
+    nodes: Nodes = None,
     zombies: Annotated[
         int | None,
         typer.Option(
@@ -121,6 +128,7 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
             rpc_percent=rpc_percent,
             failovers=failovers,
             lag_ms=lag_ms,
+            nodes=nodes,
             zombies=zombies,
             partitions=partitions,
         )

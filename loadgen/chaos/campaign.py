@@ -133,7 +133,7 @@ class CliDeployment:
             "raytx.loadgen.cli",
             command,
             "--data",
-            str(self.place.path),
+            self.place.data,
             *options,
         ]
         return subprocess.run(  # noqa: S603 - this interpreter, this package

@@ -11,6 +11,7 @@ from rich.console import Console
 
 from raytx.loadgen.chaos.failovers import FailoverOptions, run_failovers
 from raytx.loadgen.chaos.fault_plan import PLANNED, parse_kinds
+from raytx.loadgen.chaos.killed_nodes import ROUND_S, NodeOptions, run_nodes
 from raytx.loadgen.chaos.lost_nodes import ZombieOptions, run_zombies
 from raytx.loadgen.chaos.network_partitions import PartitionOptions, run_partitions
 from raytx.loadgen.chaos.report import ChaosReport
@@ -37,6 +38,7 @@ def choose(
     faults: str | None,
     disk_mb: int | None,
     rpc_percent: int,
+    nodes: int | None = None,
     zombies: int | None,
     partitions: int | None,
     failovers: int | None = None,
@@ -50,13 +52,14 @@ def choose(
     """
     if lag_ms and not failovers:
         raise DefiniteError(ErrorCode.INVALID_INPUT, "--lag-ms needs --failovers")
+    others = (common["data"], faults, disk_mb, rpc_percent, zombies, partitions)
+    if (failovers and nodes) or ((failovers or nodes) and any(others)):
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"--{'nodes' if nodes else 'failovers'} is a separate run on servers of its own: drop "
+            "--data and the options for other faults",
+        )
     if failovers:
-        if any((common["data"], faults, disk_mb, rpc_percent, zombies, partitions)):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                "--failovers is a separate run on servers of its own: drop --data and the options "
-                "for other faults",
-            )
         return partial(
             run_failovers, FailoverOptions(app=app, rounds=failovers, lag_ms=lag_ms, **common)
         )
@@ -65,6 +68,9 @@ def choose(
             ErrorCode.INVALID_INPUT,
             "--zombies and --partitions are separate runs: drop one of them",
         )
+    if nodes:
+        rounds = max(round(minutes * 60 / ROUND_S), 1)
+        return partial(run_nodes, NodeOptions(app=app, nodes=nodes, rounds=rounds, **common))
     if (zombies or partitions) and (faults or disk_mb or rpc_percent):
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,

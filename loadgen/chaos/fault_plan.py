@@ -42,6 +42,8 @@ class Kind(StrEnum):
     KEEPER = "keeper"
     # SIGKILL of every process of the deployment at once, and of the driver
     ALL = "all"
+    # SIGKILL of every process of a machine, whose disk is lost; only --nodes
+    NODE = "node"
     # SIGSTOP of a node's raylet: its actors keep running besides their successors; only --zombies
     ZOMBIE = "zombie"
     # Packets of a node are dropped; only --partitions
@@ -56,7 +58,7 @@ ONE_ACTOR = frozenset(
 HEAD = (Kind.RAYLET, Kind.GCS, Kind.KEEPER)
 # Faults that a driver in the same process survives
 ON_ACTORS = ONE_ACTOR | {Kind.TOGETHER}
-PLANNED = frozenset(Kind) - {Kind.FAILOVER, Kind.ZOMBIE, Kind.PARTITION}
+PLANNED = frozenset(Kind) - {Kind.FAILOVER, Kind.NODE, Kind.ZOMBIE, Kind.PARTITION}
 USUAL = PLANNED - {Kind.FULL_DISK}
 # Faults of actors that have a database
 DISK_KINDS = frozenset({Kind.STRACE, Kind.SLOW_DISK, Kind.DISK_ERROR})

@@ -41,12 +41,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         include_log_monitor=False,
         gcs_address=options.gcs or None,
         node_manager_port=0,
+        gcs_server_port=options.port,
     )
     node = _Lean(parameters, head=not options.gcs, shutdown_at_exit=False, spawn_reaper=True)
-    raylet = node.all_processes["raylet"][0].process.pid
-    sys.stdout.write(json.dumps({"gcs": node.gcs_address, "raylet": raylet}) + "\n")
+    raylet = node.all_processes["raylet"][0].process
+    sys.stdout.write(json.dumps({"gcs": node.gcs_address, "raylet": raylet.pid}) + "\n")
     sys.stdout.flush()
-    sys.stdin.read()
+    if options.end_with_raylet:
+        raylet.wait()
+    else:
+        sys.stdin.read()
     node.kill_all_processes(check_alive=False, allow_graceful=False, wait=True)
     return 0
 
@@ -61,6 +65,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--ip", required=True, help="the node's address")
     parser.add_argument("--gcs", default="", help="address of the GCS; default: start a head")
     parser.add_argument("--resources", default="{}", help="JSON")
+    parser.add_argument("--port", type=int, help="of a head's GCS; default: a free one")
+    parser.add_argument("--end-with-raylet", action="store_true", help="instead of with stdin")
     return parser.parse_args(arguments)
 
 

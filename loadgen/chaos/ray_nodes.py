@@ -25,7 +25,7 @@ _MANY = 1_000
 _STOP_S_MAX = 20.0
 _STARTS_MAX = 3
 # Like the Ray head's own environment, with health checks that notice a dead node in about 2 s
-_ENVIRONMENT = {
+ENVIRONMENT = {
     "RAY_worker_niceness": "0",
     "RAY_timeout_ms_task_wait_for_death_info": "50",
     "RAY_core_worker_internal_heartbeat_ms": "50",
@@ -77,7 +77,7 @@ class Nodes:
         self._directory, token = directory, directory / "token"
         write_private(token, secrets.token_hex(32))
         self.environment: Mapping[str, str] = (
-            os.environ | _ENVIRONMENT | {"RAY_AUTH_TOKEN_PATH": str(token)}
+            os.environ | ENVIRONMENT | {"RAY_AUTH_TOKEN_PATH": str(token)}
         )
         self.gcs = ""
         self._all: list[RayNode] = []

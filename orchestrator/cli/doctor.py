@@ -12,6 +12,9 @@ from raytx.orchestrator.admin.database_checks import examine_database
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, print_result
 from raytx.orchestrator.deploy.preflight import Finding, Health, Machine, examine
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 
 _STYLES = {Health.OK: "green", Health.WARN: "yellow", Health.BAD: "bold red"}
 
@@ -22,6 +25,12 @@ def doctor(
     ray: Annotated[
         bool, typer.Option("--ray/--no-ray", help="Also start a Ray head, and stop it again.")
     ] = True,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            help="Check the Ray cluster at host:port, or auto; default: the deployment's."
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Check installation, disk, clock, limits, ports and Ray; exit 1 if a check fails.
@@ -30,8 +39,16 @@ def doctor(
 
     Example: raytx doctor --data orders --no-ray
     """
-    findings = list(examine(Machine(data), with_ray=ray))
+    place = place_at(data)
+    address = address or (_cluster_of(place) if ray else "")
+    findings = list(
+        examine(Machine(data), with_ray=ray and not address, with_files=not place.is_shared)
+    )
     findings += examine_database(data)
+    if address:
+        from raytx.orchestrator.deploy.cluster_checks import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
+
+        findings += examine_cluster(place, address)
     failed = any(finding.health is Health.BAD for finding in findings)
     result: dict[str, Any] = {
         "ok": not failed,
@@ -39,6 +56,15 @@ def doctor(
     }
     print_result(result, findings_table(findings), as_json=as_json)
     raise typer.Exit(EXIT_BAD if failed else 0)
+
+
+def _cluster_of(place: Place) -> str:
+    try:
+        record = place.running()
+    except RaytxError:
+        # Another check reports that
+        return ""
+    return record.address if record is not None and record.on_cluster else ""
 
 
 def findings_table(findings: list[Finding]) -> Table:

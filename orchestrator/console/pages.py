@@ -41,7 +41,7 @@ def overview(site: Site, request: Request) -> Response:
     """What is wrong, what failed last, and how every saga is doing."""
     sample, window = site.agent.latest(), site.agent.window()
     observed = site.queries.observed(sample.statuses if sample else [])
-    found = alerts_of(site.agent.status, observed, str(site.queries.place.path))
+    found = alerts_of(site.agent.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
     return site.render(
         request,

@@ -126,7 +126,7 @@ class Site:
             "has_token": self.access.token is not None,
             "may_read": self.access.may_read(request),
             "form_token": request.state.form_token,
-            "data": str(self.queries.place.path),
+            "data": self.queries.place.data,
             "connection": self.agent.status,
             "can_act": self.can_act,
             "is_app_outdated": self.queries.is_app_outdated,

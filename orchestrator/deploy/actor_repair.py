@@ -1,4 +1,4 @@
-"""What Ray does not do for actors on a cluster: replace a dead one, and move one that is cut off."""
+"""What Ray does not do for actors on a cluster: replace a dead one, move one that is cut off."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.storage.place import Place
 
-# Exit codes of the child: start it again at once; no supervisor is needed any more. Ray uses 0 and 1.
+# Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
 _AGAIN, _DONE = 75, 76
 RETRY_S = 1.0
 # Between two looks at the cluster and its actors: Ray has no events for them

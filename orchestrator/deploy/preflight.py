@@ -77,14 +77,16 @@ class Finding(NamedTuple):
     do: str = ""
 
 
-def examine(machine: Machine, *, with_ray: bool) -> Iterator[Finding]:
+def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Finding]:
     """Run every check in turn; one that cannot be made counts as bad.
 
     Args:
         machine: what the checks read.
         with_ray: whether to start a Ray head, which takes some seconds.
+        with_files: whether the stores are SQLite files on this machine.
     """
-    for check in (*CHECKS, *(SLOW if with_ray else ())):
+    checks = [check for check in CHECKS if with_files or check not in OF_FILES]
+    for check in (*checks, *(SLOW if with_ray else ())):
         try:
             yield check(machine)
         except OSError as error:
@@ -434,6 +436,7 @@ CHECKS: tuple[Callable[[Machine], Finding], ...] = (
     sockets,
     authentication,
 )
+OF_FILES = frozenset({sqlite, file_system, room, fsync, locks})
 SLOW: tuple[Callable[[Machine], Finding], ...] = (starts_ray,)
 
 

@@ -33,6 +33,8 @@ EVENTS: Final = {
         "tracing_failed": "the tracer provider or its exporter raised: this process stops tracing",
         "client_failed": "a bug in a client, or an answer that it cannot read: "
         "its callers get `E_UNREACHABLE`",
+        "actor_moved": "its node cannot use the database while another one can: it starts there",
+        "actor_replaced": "the supervisor has created an actor that Ray does not start again",
         "head_lost": "Ray's GCS or raylet ended: the deployment is restarted",
         "start_failed": "a deployment did not start",
         "fatal": "a process ends because of an error of its disk or database",

@@ -56,3 +56,12 @@ def test_a_resource_that_is_named_goes_before(
         deployment._Launch("shard-0", Shard, None), Settings(**settings), joined
     )
     assert list(placed.get("resources", {})) == resources
+
+
+@pytest.mark.parametrize("resource", [None, "fast"])
+def test_with_a_shared_place_no_actor_is_pinned(resource: str | None) -> None:
+    launch = deployment._Launch("shard-0", Shard, None)
+    settings = Settings(shard_resource=resource) if resource else Settings()
+    placed = deployment._placement(launch, settings, JOINED, is_shared=True)
+    assert placed["scheduling_strategy"] == "SPREAD"
+    assert list(placed.get("resources", {})) == ([resource] if resource else [])

@@ -1,0 +1,109 @@
+"""What `raytx doctor` checks of a Ray cluster: its nodes, and what happens when one is lost."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any
+
+import ray
+from ray.exceptions import RayError
+
+from raytx.orchestrator.core.settings import make_settings
+from raytx.orchestrator.deploy.deployment import node_problems, run_on_nodes
+from raytx.orchestrator.deploy.exposure import exposure_warnings
+from raytx.orchestrator.deploy.node_checks import describe_problems, nodes_with
+from raytx.orchestrator.deploy.preflight import Finding, Health
+from raytx.orchestrator.deploy.ray_head import join, leave
+from raytx.orchestrator.errors import RaytxError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raytx.orchestrator.storage.place import Place
+
+# Recommended for the head, as environment variables that begin with RAY_
+HEALTH_CHECKS = {
+    "health_check_period_ms": 1_000,
+    "health_check_timeout_ms": 2_000,
+    "health_check_failure_threshold": 3,
+}
+RAY_DEFAULTS = {
+    "health_check_period_ms": 3_000,
+    "health_check_timeout_ms": 10_000,
+    "health_check_failure_threshold": 5,
+    "gcs_storage": "memory",
+}
+NOTICE_S_WARN = 20.0
+ANSWER_S_MAX = 60.0
+_HEAD = "node:__internal_head__"
+
+
+def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
+    """Join a cluster, check it, and leave it."""
+    try:
+        head = join(address, None)
+    except RaytxError as error:
+        yield Finding("cluster", Health.BAD, error.message, "run this on a node, or give --no-ray")
+        return
+    try:
+        exposed = "".join(exposure_warnings(head.address))
+        yield Finding("cluster", Health.WARN if exposed else Health.OK, head.address, exposed)
+        for found in run_on_nodes(_ray_settings, nodes_with(_HEAD), ANSWER_S_MAX).values():
+            if isinstance(found, RayError):
+                yield Finding(
+                    "head", Health.WARN, "its settings are unknown", "install raytx there"
+                )
+            else:
+                yield from (health_checks(found), fault_tolerance(found))
+        if place.is_shared:
+            yield _nodes(place)
+    finally:
+        leave()
+
+
+def health_checks(settings: Mapping[str, Any]) -> Finding:
+    """Check how long Ray takes to give up a node that is silent; orders wait for so long."""
+    period_ms, timeout_ms, failures = (int(settings[name]) for name in HEALTH_CHECKS)
+    longest_s = failures * (period_ms + timeout_ms) / 1_000
+    found = f"Ray notices a lost node after {failures * period_ms / 1_000:g} to {longest_s:g} s"
+    if longest_s <= NOTICE_S_WARN:
+        return Finding("health checks", Health.OK, found)
+    variables = " ".join(f"RAY_{name}={value}" for name, value in HEALTH_CHECKS.items())
+    return Finding("health checks", Health.WARN, found, f"start the head with {variables}")
+
+
+def fault_tolerance(settings: Mapping[str, Any]) -> Finding:
+    """Check whether actors on other nodes outlive the head."""
+    if settings["gcs_storage"] != "memory":
+        return Finding("GCS fault tolerance", Health.OK, str(settings["gcs_storage"]))
+    return Finding(
+        "GCS fault tolerance",
+        Health.WARN,
+        "none: without the head all actors end, and orders wait until the cluster is back",
+        "no data is lost; to avoid the wait, give the head a Redis (RAY_REDIS_ADDRESS)",
+    )
+
+
+def _nodes(place: Place) -> Finding:
+    try:
+        settings = make_settings(**place.settings())
+    except RaytxError as error:
+        return Finding("nodes", Health.BAD, "not checked without the database", error.message)
+    stores, shards = nodes_with(settings.store_resource), nodes_with(settings.shard_resource)
+    found = f"{len(stores)} for log and services, {len(shards)} for shards"
+    nodes = nodes_with(settings.store_resource, settings.shard_resource)
+    if text := describe_problems(node_problems(place.data, "", nodes, stores, ANSWER_S_MAX)):
+        return Finding("nodes", Health.BAD, found, text)
+    if (fewest := min(len(stores), len(shards))) > 1:
+        return Finding("nodes", Health.OK, f"{found}; they reach the database")
+    health = Health.WARN if fewest else Health.BAD
+    return Finding("nodes", health, found, "add a node: the actors of a lost one need another")
+
+
+def _ray_settings() -> dict[str, Any]:
+    """In a task on the head, which has the environment of its `ray start`."""
+    found = {name: os.environ.get(f"RAY_{name}", value) for name, value in RAY_DEFAULTS.items()}
+    if os.environ.get("RAY_REDIS_ADDRESS"):
+        found["gcs_storage"] = "redis"
+    given = ray._private.state.state.get_system_config()  # noqa: SLF001 - what --system-config has set
+    return {name: given.get(name, value) for name, value in found.items()}

@@ -1,0 +1,175 @@
+"""Record, lease and code in the database, as several machines see them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raytx import connect
+from raytx.actors.shop import app
+from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.deploy import code_copy
+from raytx.orchestrator.deploy.cluster_supervisor import refuse_other_options
+from raytx.orchestrator.deploy.record_watch import RecordWatch
+from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Address, DeploymentRecord, stopped
+from raytx.orchestrator.storage.postgres import lease as leases
+from raytx.orchestrator.storage.postgres.lease import Lease, read_lease
+from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.processes import ProcessId, this_process
+from raytx.orchestrator.storage.tables import SupersededError
+
+WAIT_S = 60.0
+ELSEWHERE = ProcessId("another boot", "pid:[1]", 7, 1)
+RECORD = DeploymentRecord(
+    schema=1,
+    protocol=PROTOCOL_VERSION,
+    state="serving",
+    namespace="raytx-1",
+    run="one",
+    app="raytx.actors.shop:app",
+    app_path=[],
+    settings={"shards": 3},
+    owner=ELSEWHERE,
+    keeper=True,
+    services=[],
+    shards=3,
+    gateway=Address("", b"", path="\0raytx-none"),
+    host="far",
+)
+
+
+@pytest.fixture
+def place(postgres_url: str) -> PostgresPlace:
+    made = place_at(postgres_url)
+    made.create_stores(())
+    return made
+
+
+@pytest.fixture
+def far_place(place: PostgresPlace, tmp_path: Path, monkeypatch) -> PostgresPlace:
+    """The same place with the directory of another machine."""
+    with monkeypatch.context() as changed:
+        changed.setenv("XDG_STATE_HOME", str(tmp_path / "far"))
+        return place_at(place.data)
+
+
+@pytest.fixture
+def far_lease(place: PostgresPlace, monkeypatch) -> Iterator[Callable[..., Lease]]:
+    """Makes a supervisor of another machine that serves, and renews only when it writes."""
+    monkeypatch.setattr(leases, "RENEW_S", 3_600)
+    made = []
+
+    def take(*must_stop: Callable[[], None]) -> Lease:
+        with monkeypatch.context() as changed:
+            changed.setattr(leases, "this_process", lambda: ELSEWHERE)
+            made.append(lease := Lease(place.url, *must_stop))
+        assert lease.try_take(read_lease(place.url))
+        assert lease.write(WAIT_S, record=RECORD, run=RECORD.run)
+        return lease
+
+    yield take
+    for lease in made:
+        lease.release(WAIT_S)
+
+
+def change(place: PostgresPlace, assignments: str) -> None:
+    with borrowed(place.url) as connection:
+        connection.script(f"UPDATE deployment SET {assignments}")
+
+
+def test_app_and_settings_of_a_stopped_deployment_reach_other_machines(place, far_place) -> None:
+    far_place.write_record(stopped(RECORD))
+    assert (place.record(), place.running()) == (stopped(RECORD), None)
+    assert place.settings() == {"shards": 3}
+
+
+def test_nothing_starts_over_a_deployment_of_another_machine(place, far_lease) -> None:
+    far_lease()
+    assert place.running() == RECORD
+    with pytest.raises(DefiniteError, match=r"already \(on far\)"):
+        place.hold(lambda: None)
+    with pytest.raises(DefiniteError, match="runs on far with a private Ray head"):
+        connect(place.data)
+
+
+def test_a_deployment_on_a_cluster_runs_without_a_supervisor_until_it_is_stopped(place) -> None:
+    place.write_record(replace(RECORD, on_cluster=True))
+    log = place.open_log(RECORD.run)
+    with pytest.raises(DefiniteError, match="E_DATA_DIR_IN_USE"):
+        place.hold(lambda: None)
+    assert bring_down(place)
+    assert place.running() is None
+    with pytest.raises(SupersededError):
+        log.confirm()
+    with pytest.raises(DefiniteError, match="started again"):
+        place.open_log(RECORD.run)
+    place.hold(lambda: None)
+    assert place.lease.request == ""
+    place.release()
+
+
+def test_a_lease_that_is_old_after_an_outage_is_not_taken_at_once(place, far_lease) -> None:
+    far_lease()
+    change(place, "renewed = now() - interval '10 minutes'")
+    assert not Lease(place.url).try_take(read_lease(place.url))
+
+
+def test_a_silent_holder_is_replaced_and_writes_no_more(place, far_lease, monkeypatch) -> None:
+    must_stop = threading.Event()
+    old, new = far_lease(must_stop.set), Lease(place.url)
+    monkeypatch.setattr(leases, "LEASE_S", 0)
+    state = read_lease(place.url)
+    assert new.try_take(state)
+    assert not Lease(place.url).try_take(state)
+    assert not old.write(WAIT_S, record=stopped(RECORD), run="two")
+    assert must_stop.wait(WAIT_S)
+    assert read_lease(place.url)[:2] == (RECORD, this_process())
+    new.release(WAIT_S)
+
+
+def test_a_renewal_brings_back_what_a_failover_has_lost(place, far_lease) -> None:
+    lease = far_lease()
+    change(place, "term = 0, record = '', holder = '', run = 'earlier'")
+    assert lease.write(WAIT_S)
+    assert place.running() == RECORD
+    place.open_log(RECORD.run).close()
+
+
+def test_clients_keep_their_record_while_the_database_is_away(tmp_path: Path) -> None:
+    away = place_at(f"postgresql:///orders?host={tmp_path}")
+    with pytest.raises(IndefiniteError):
+        away.running()
+    assert RecordWatch(away, RECORD, WAIT_S).running() == RECORD
+
+
+def test_a_further_supervisor_must_ask_for_what_runs(place) -> None:
+    refuse_other_options(place, RECORD, RECORD.app, Settings(shards=3))
+    with pytest.raises(DefiniteError, match=r"app, shards: .*raytx down"):
+        refuse_other_options(place, RECORD, "other:app", Settings(shards=2))
+
+
+def test_a_working_dir_travels_without_its_hidden_files(place, far_place, tmp_path: Path) -> None:
+    for name in ("shop.py", "data/prices.csv", ".env", ".git/config"):
+        (path := tmp_path / "source" / name).parent.mkdir(exist_ok=True)
+        path.write_text(name)
+    code = code_copy.copy_code(place.path, app, str(tmp_path / "source"))
+    place.store_code(code.digest, code_copy.pack_code(place.path, code))
+    assert code_copy.fetch_code(far_place, code.digest) == code
+    (entry,) = code_copy.entries_of(far_place.path, code)
+    found = {path.read_text() for path in Path(entry).rglob("*") if path.is_file()}
+    assert found == {"shop.py", "data/prices.csv"}
+
+
+def test_a_working_dir_that_is_too_large_is_refused(place, tmp_path: Path) -> None:
+    with (tmp_path / "film").open("wb") as file:
+        file.truncate(code_copy.BYTES_MAX + 1)
+    with pytest.raises(DefiniteError, match=r"--working-dir: .* more than 64 MiB"):
+        code_copy.copy_code(place.path, app, str(tmp_path))

@@ -1,0 +1,30 @@
+"""What `raytx doctor` and `raytx up` say about a Ray cluster."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.deploy.cluster_checks import (
+    HEALTH_CHECKS,
+    RAY_DEFAULTS,
+    fault_tolerance,
+    health_checks,
+)
+from raytx.orchestrator.deploy.node_checks import problem_of_this_node
+from raytx.orchestrator.deploy.preflight import Health
+
+
+def test_rays_own_health_checks_are_too_slow_and_the_recommended_ones_are_not() -> None:
+    slow = health_checks(RAY_DEFAULTS)
+    assert (slow.health, slow.found) == (Health.WARN, "Ray notices a lost node after 15 to 65 s")
+    assert "RAY_health_check_period_ms=1000" in slow.do
+    assert health_checks(HEALTH_CHECKS).health is Health.OK
+
+
+def test_a_gcs_in_memory_is_a_warning() -> None:
+    assert fault_tolerance(RAY_DEFAULTS).health is Health.WARN
+    assert fault_tolerance({"gcs_storage": "redis"}).health is Health.OK
+
+
+def test_a_node_without_the_code_says_how_it_gets_there() -> None:
+    problem = problem_of_this_node("unused", "not_installed_here:app", [])
+    assert "not_installed_here" in problem
+    assert "--working-dir" in problem
