@@ -335,7 +335,8 @@ class _Supervisor:
                     log_event("head_lost", level="ERROR", message="Ray's new head knows no actor")
                     self._exit(_AGAIN)
         log_event("superseded", level="WARNING", message="this supervisor has lost the lease")
-        self._exit(_AGAIN)
+        # A first start that `raytx down` has interrupted must not begin again
+        self._exit(_AGAIN if self._has_started[0] else 1)
 
     def _check_node(self) -> None:
         if not is_own_node_alive():

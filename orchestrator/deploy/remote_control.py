@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 import uuid
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -108,12 +107,11 @@ def _fence(place: Place, record: DeploymentRecord) -> None:
     # It counts as running until that is done, so that a command that failed can be repeated
     place.write_record(record)
     place.begin_run(run := uuid.uuid4().hex)
-    openers = [partial(place.open_service, name) for name in record.services]
     try:
-        for open_store in (place.open_log, *openers):
+        for service in ("", *record.services):
             # No actor can open a damaged store either
             with suppress(DefiniteError):
-                open_store(run).close()
+                (place.open_service(service, run) if service else place.open_log(run)).close()
     except StoreError as error:
         raise IndefiniteError(ErrorCode.UNREACHABLE, f"{error}: repeat `raytx down`") from error
     place.write_record(stopped(record))
