@@ -14,19 +14,23 @@ from raytx.loadgen.chaos.run import ChaosOptions
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.admin.database_checks import examine_database, judge
 from raytx.orchestrator.admin.health import Observed, advise
-from raytx.orchestrator.console.alerts import alerts_of
-from raytx.orchestrator.console.queries import Queries
+from raytx.orchestrator.console.security import Access
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.postgres.server_facts import read_facts
+from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
-from unit.console.site import FakeAgent
+from unit.console.site import ConsoleSite
 
 
 def raytx(*words):
     return CliRunner().invoke(cli, words)
+
+
+def overview(place):
+    return ConsoleSite(place, Access()).browser().get("/").raise_for_status().text
 
 
 def problems(findings):
@@ -38,6 +42,10 @@ def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_install
         url = url_of_all(primary, standby)
         with Stores(url) as stores:
             stores.place.create_stores(shop.by_service)
+            record = (1, 1, "stopped", "n", "run", "raytx.actors.shop:app", [], {}, this_process())
+            stores.place.write_record(
+                DeploymentRecord(*record, keeper=False, services=[], shards=1)
+            )
             log = stores.open(Log)
             standby.follow(primary, synchronous=False)
             assert "1 asynchronous" in raytx("doctor", "--data", url, "--no-ray", "--json").stdout
@@ -48,14 +56,14 @@ def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_install
             log.turn()
             primary.stop()
             assert problems(examine_database(url)) == {"database": "bad"}
+            assert "the database is away" in overview(stores.place)
             standby.promote()
             with pytest.raises(SupersededError):
                 log.tables.confirm()
         assert "lost 1 decisions" in " ".join(raytx("audit", "--data", url).stdout.split())
         (loss,) = json.loads(raytx("audit", "--data", url, "--json").stdout)["losses"]
         assert loss["decisions"] == 1
-        observed = Queries(stores.place, "").observed([])
-        assert "lost 1 decisions" in str(list(alerts_of(FakeAgent().status, observed, url)))
+        assert "lost 1 decisions" in overview(stores.place)
 
 
 @pytest.mark.parametrize(
