@@ -47,12 +47,12 @@ class OrderWriter:
         inventory, payment = stores.services["inventory"], stores.services["payment"]
         self._stock = {
             key: _decoded(inventory, key)
-            for key in inventory.keys()  # noqa: SIM118
+            for key in inventory.sorted_keys()
             if key.startswith("sku/")
         }
         self._accounts = {
             key: _decoded(payment, key)
-            for key in payment.keys()  # noqa: SIM118
+            for key in payment.sorted_keys()
             if key.startswith("account/")
         }
         self._ended: list[Ended] = []

@@ -285,6 +285,7 @@ class Lives:
 def _purge(store: Store, watermark_ms: int) -> None:
     store.begin()
     store.retain(Retention(watermark_ms))
+    store.write({}, {}, {}, {})
     store.commit({}, {})
 
 

@@ -80,7 +80,7 @@ def test_only_matching_transactions_are_followed(log: Log) -> None:
             (TransactionQuery(key=f"key-{good[-3:]}"), {good}),
             (TransactionQuery(code="E_Y"), set()),
         ):
-            follower._sequence = 0
+            follower._position = follower._position._replace(sequence=0)
             found = {one.transaction for _, one in follower.changes(query, LIMIT_S)}
             assert found == expected, query
 
