@@ -21,6 +21,7 @@ from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import Snapshot
 
 if TYPE_CHECKING:
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from raytx.orchestrator.runtime.participant import (
-        Journal,
         LedgerReader,
         LedgerRow,
         LocalParticipant,

@@ -22,10 +22,11 @@ COVERED = (
     "actors/runtime/store.py",
     *(
         f"orchestrator/transaction_log/{name}.py"
-        for name in ("append", "group_commit", "reader", "schema", "store", "verify")
+        for name in ("append", "group_commit", "reader", "store", "verify")
     ),
+    "orchestrator/storage/log_rows.py",
     *(
-        f"orchestrator/storage/{name}.py"
+        f"orchestrator/storage/sqlite/{name}.py"
         for name in ("database", "disk_full", "high_water_mark", "migrations")
     ),
 )
@@ -35,6 +36,7 @@ SLOW = "hundred_thousand or stormed or no_more_than_a_bound or do_not_need_a_sto
 
 def main() -> int:
     tests = [str(ROOT / "tests" / "unit" / folder) for folder in FOLDERS]
+    tests.append(str(ROOT / "tests" / "conformance"))
     with tempfile.TemporaryDirectory() as scratch:
         # the same tracer for every version of Python: the one that counts branches
         environment = {

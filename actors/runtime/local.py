@@ -14,11 +14,11 @@ import msgspec
 
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, read_request
 from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.memory_store import MemoryStore, history
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.query import Query, QueryState
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.store_reader import ledger_row
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
@@ -38,6 +38,13 @@ from raytx.orchestrator.runtime.participant import (
     ServiceAudit,
     StepState,
 )
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.service_tables import (
+    MemoryServiceTables,
+    ServiceContents,
+    ledger_history,
+)
+from raytx.orchestrator.storage.tables import PURGED
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 
 if TYPE_CHECKING:
@@ -48,7 +55,7 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import BoundService, State
     from raytx.orchestrator.core.messages import Command
-    from raytx.orchestrator.runtime.participant import Journal, Watch
+    from raytx.orchestrator.runtime.participant import Watch
 
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 # By value; faster than the name of each member
@@ -67,7 +74,8 @@ class LocalService:
     """
 
     def __init__(self, service: BoundService, journal: Journal, watch: Watch | None = None) -> None:
-        self.store = MemoryStore(journal)
+        self.tables = MemoryServiceTables(journal)
+        self.store = Store(self.tables)
         self._operations, self._queries = service.bound, service.bound_queries
         if watch is not None:
             self._operations = watched(self._operations, watch)
@@ -89,8 +97,7 @@ class LocalService:
     @property
     def values(self) -> Mapping[str, bytes]:
         """The state: the encoded value of every key."""
-        found = {key: self.store.value(key) for key in self.store.keys()}  # noqa: SIM118 - a store is not a mapping
-        return {key: value for key, value in found.items() if value is not None}
+        return {key: value for key, value, _ in self.tables.contents.state.values()}
 
     def query(self, name: str, request: bytes) -> bytes:
         """Ask a query; see `LocalParticipant`."""
@@ -190,35 +197,26 @@ class JournalReader:
 
     def __init__(self, audit: Callable[..., ServiceAudit], journal: Journal) -> None:
         self._audit = audit
-        self._store = MemoryStore(journal, read_only=True)
+        self._contents = ServiceContents.of(journal)
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """All rows, or one transaction's, in id order."""
-        for key, row in sorted(self._store.rows.items()):
-            if transaction is None or key[0] == transaction:
-                yield LedgerRow(
-                    row.transaction,
-                    row.step,
-                    row.operation,
-                    RowState(row.state).name,
-                    _plain(row.request),
-                    _plain(row.result),
-                    row.code,
-                    row.message,
-                    row.attempts,
-                    row.prepared_ms,
-                    row.finished_ms,
-                )
+        for columns in self._contents.rows(transaction):
+            row = ledger_row(columns)
+            assert row is not None, f"the checksum of ledger row {columns[:2]} does not fit"
+            yield row
 
     def states(self) -> Iterator[StepState]:
         """The state of every step, in id order."""
-        for (transaction, step), row in sorted(self._store.rows.items()):
-            yield StepState(transaction, step, row.operation, _STATE_NAMES[row.state])
+        for transaction, step, operation, state, *_ in self._contents.rows():
+            yield StepState(transaction, step, operation, _STATE_NAMES[state])
 
     def audit(self) -> ServiceAudit:
         """Run the service's own audit."""
-        state = {key: decode_plain(value) for key, value in sorted(self._store.values.items())}
-        return self._audit(state, self.rows(), purged=self._store.was_purged)
+        state = {
+            key: decode_plain(value) for key, value, _ in sorted(self._contents.state.values())
+        }
+        return self._audit(state, self.rows(), purged=PURGED in self._contents.meta)
 
     def close(self) -> None:
         """Do nothing: there is no file to close."""
@@ -226,16 +224,8 @@ class JournalReader:
 
 def row_history(journal: Journal) -> Iterator[StepState]:
     """Every state that any step ever had, in the order of writing."""
-    for (transaction, step), row in history(journal.entries):
-        yield StepState(transaction, step, row.operation, _STATE_NAMES[row.state])
-
-
-def _plain(payload: bytes) -> Any:
-    """Decode plain data; a request that was refused because it is not msgpack stays as bytes."""
-    try:
-        return decode_plain(payload)
-    except msgspec.DecodeError:
-        return payload
+    for transaction, step, operation, state in ledger_history(journal):
+        yield StepState(transaction, step, operation, _STATE_NAMES[state])
 
 
 def _watched_query(query: Query, watch: Watch) -> Query:

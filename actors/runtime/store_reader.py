@@ -78,7 +78,7 @@ class StoreReader:
     def held(self) -> Iterator[LedgerRow]:
         """The rows that are PREPARED, in id order; fast also with a long history."""
         for columns in self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn"):
-            row = _ledger_row(columns)
+            row = ledger_row(columns)
             if row is not None:
                 yield row
 
@@ -131,7 +131,7 @@ class StoreReader:
                 f"{self._select} WHERE txn = ? ORDER BY txn, step", (transaction,)
             )
         for columns in cursor:
-            row = _ledger_row(columns)
+            row = ledger_row(columns)
             if row is None:
                 damaged.append(
                     f"the ledger row of {columns[0]} {columns[1]} is damaged: "
@@ -189,7 +189,8 @@ class _StreamedItems(ItemsView[str, Any]):
             yield key, decode_plain(value)
 
 
-def _ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
+def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
+    """Decode the columns of a ledger row; None where they are damaged."""
     row = row_of(columns)
     if row is None:
         return None

@@ -12,6 +12,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import Snapshot
 
 # Consequences for `refuse_own_tables`
@@ -155,28 +156,6 @@ class ParticipantSpec(msgspec.Struct, frozen=True):
     run: str
     # Msgpack of `Settings`
     settings: bytes
-
-
-class Journal(Protocol):
-    """A durable file of batches; a crash leaves exactly its contents.
-
-    Attributes:
-        entries: the committed batches, oldest first; read at opening.
-        beginning: the first entries, which do not change: the same object for journals that began
-            alike.
-        owner: raised by each process that opens the journal to write; an earlier owner must stop.
-    """
-
-    entries: list[Any]
-    beginning: tuple[Any, ...]
-    owner: int
-
-    def commit(self, entry: Any) -> None:
-        """Make one more batch durable.
-
-        Raises:
-            OSError: the outcome is unknown; the process that commits must end.
-        """
 
 
 class Mail(NamedTuple):

@@ -1,4 +1,4 @@
-"""Mistakes of the transaction log, made in the simulator's model of it or in the real log."""
+"""Mistakes of the transaction log, made in its rules or in the memory engine."""
 
 from __future__ import annotations
 
@@ -6,24 +6,33 @@ from typing import Final
 
 from seeded.patching import Bug, Edit
 
-_MODEL = "raytx.orchestrator.testing.simulation.log_model:LogModel"
-_LOG = "raytx.orchestrator.testing.simulation.log_model:MemoryLog"
-_OWNED = (
-    'if self.owners.get(partition_of(record.transaction), (0, 0, ""))[1:] != (epoch, incarnation):'
+_BATCH = "raytx.orchestrator.transaction_log.append:Batch"
+_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
+_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
+_ANY_OWNER = Edit(
+    f"{_BATCH}.apply", " or owner.epoch != epoch or owner.incarnation != incarnation", ""
 )
+_SAME_EPOCH = Edit(f"{_STORE}._new_owners", "owner.epoch + 1", "owner.epoch or 1")
+_LAST_DECISION = Edit(f"{_BATCH}._decided", "if transaction.decided is None:", "if True:")
+ANY_INPUT = Edit(f"{_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else")
+_CANCEL_UNBOUND = Edit(
+    f"{_BATCH}._store_begun",
+    "self._changes.keys.append(",
+    "record.saga and self._changes.keys.append(",
+)
+_ANY_SEQUENCE = Edit(f"{_STORE}._is_fresh", "if request.sequence <= last:", "if False:")
+_ANY_ID = Edit(f"{_BATCH}._begins_now", "return epoch_of(", "return True or epoch_of(")
+_NONE_EXEMPT = Edit(f"{_STORE}._exempt_below", "return sorted(", "return [] and sorted(")
 
 LOG: Final = (
     Bug(
-        "no epoch check at the log",
-        "appends of a fenced shard are stored",
-        "12 13",
-        (Edit(f"{_MODEL}._record", _OWNED, "if False:"),),
+        "no epoch check at the log", "appends of a fenced shard are stored", "12 13", (_ANY_OWNER,)
     ),
     Bug(
         "epoch not raised at takeover",
         "a successor gets the epoch of its predecessor",
         "12",
-        (Edit(f"{_MODEL}.take", "[1] + 1, incarnation)", "[1] or 1, incarnation)"),),
+        (_SAME_EPOCH,),
     ),
     Bug(
         "the second decision wins",
@@ -35,7 +44,7 @@ LOG: Final = (
                 "if txn.deciding is not None or txn.decided is not None:",
                 "if txn.decided is not None:",
             ),
-            Edit(f"{_MODEL}._progress", "if entry.decided is None:", "if True:"),
+            _LAST_DECISION,
         ),
     ),
     Bug(
@@ -43,12 +52,7 @@ LOG: Final = (
         "a submit with the same key and another input gets the outcome of the first",
         "42-43",
         (
-            Edit(
-                f"{_MODEL}._begun",
-                'fits = not record.fingerprint or stored.begun.fingerprint in {b"", '
-                "record.fingerprint}",
-                "fits = True",
-            ),
+            ANY_INPUT,
             Edit(
                 "raytx.orchestrator.core.recovery:Recovery._fitting",
                 "if subscriber.fits(stored.begun.fingerprint):",
@@ -62,10 +66,9 @@ LOG: Final = (
         "6 42-43",
         (
             Edit(
-                f"{_MODEL}._begun",
+                f"{_BATCH}._begun",
                 "if bound is not None:",
-                "if bound is not None and self._state(self.transactions[bound]) is not "
-                "State.ABORTED:",
+                "if bound is not None and self._load(bound).state is not State.ABORTED:",
             ),
         ),
     ),
@@ -73,31 +76,20 @@ LOG: Final = (
         "a cancel does not bind its key",
         "a submit that was overtaken by its cancel runs",
         "47b",
-        (
-            Edit(
-                f"{_MODEL}._cancelled",
-                "entry = self.transactions[record.transaction]",
-                "entry = self.transactions.pop(record.transaction)\n    self.keys.pop(record.key)",
-            ),
-        ),
+        (_CANCEL_UNBOUND,),
     ),
     Bug(
         "an old append is processed",
         "an append that a later one has overtaken is processed",
         "10d 36-37",
-        (Edit(f"{_MODEL}.append", "if request.sequence <= sequence:", "if False:"),),
+        (_ANY_SEQUENCE,),
     ),
     Bug(
         "Begun of an old epoch",
         "an id may have any epoch, and every process numbers its ids from the start",
         "10d",
         (
-            Edit(
-                f"{_MODEL}._begun",
-                "if epoch_of(record.transaction) != "
-                "self.owners[partition_of(record.transaction)][1]:",
-                "if False:",
-            ),
+            _ANY_ID,
             Edit(
                 "raytx.orchestrator.core.coordinator:Coordinator._new_id",
                 "return make_id(self._last_ms, partition, self._open.epochs[partition], "
@@ -112,9 +104,9 @@ LOG: Final = (
         "63 90",
         (
             Edit(
-                f"{_MODEL}.retain",
-                "if t < oldest and e.ended and e.ended < self.watermark_ms",
-                "if t < oldest and e.decided",
+                "raytx.orchestrator.storage.memory.log_tables:LogContents.expired",
+                "one.ended_ms < watermark_ms and not _is_held(one)",
+                "one.decided",
             ),
         ),
         "trip",
@@ -123,20 +115,13 @@ LOG: Final = (
         "the watermark passes what is open",
         "the watermark rises above transactions that have not ended",
         "90",
-        (
-            Edit(
-                f"{_MODEL}.retain",
-                "candidate = min([candidate, *(began_ms_of(txn) for txn in holding)])",
-                "",
-            ),
-            Edit(f"{_MODEL}.exempt", "return sorted(", "return [] and sorted("),
-        ),
+        (Edit(f"{_STORE}._raise_watermark", "if holding is not None:", "if False:"), _NONE_EXEMPT),
     ),
     Bug(
         "no transaction is exempt",
         "the list of open transactions below the watermark is not published",
         "90",
-        (Edit(f"{_MODEL}.exempt", "return sorted(", "return [] and sorted("),),
+        (_NONE_EXEMPT,),
         "trip",
     ),
     Bug(
@@ -145,9 +130,9 @@ LOG: Final = (
         "5 61-62",
         (
             Edit(
-                f"{_LOG}._commit",
-                "self._journal.commit((operation, argument, now_ms))",
-                "self._journal.entries.append((operation, argument, now_ms))",
+                f"{_TABLES}.commit",
+                "self._journal.commit",
+                '(self._journal.entries.append if self.name == "log" else self._journal.commit)',
             ),
         ),
     ),
@@ -155,91 +140,62 @@ LOG: Final = (
         "two processes write one log",
         "the log does not check whether a successor has opened its file",
         "66",
-        (Edit(f"{_LOG}.superseded", "return self._journal.owner != self._owner", "return False"),),
+        (Edit(f"{_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name != "log"'),),
     ),
 )
 
-_BATCH, _STORE = (
-    "raytx.orchestrator.transaction_log.append:Batch",
-    "raytx.orchestrator.transaction_log.store:LogStore",
-)
-
-# the same mistakes and a few more in the real log: caught by the test that holds it to the model
+# The same mistakes alone, and a few more: the conformance suite catches them on SQLite
 REAL_LOG: Final = (
     Bug(
         "real log: no epoch check",
         "appends of a fenced shard are stored",
         "12 13",
-        (
-            Edit(
-                f"{_BATCH}.apply",
-                "if owner is None or owner.epoch != epoch or owner.incarnation != incarnation:",
-                "if owner is None:",
-            ),
-        ),
+        (_ANY_OWNER,),
         "log",
     ),
     Bug(
         "real log: epoch not raised",
         "a successor gets the epoch of its predecessor",
         "12",
-        (Edit(f"{_STORE}._new_owners", "owner.epoch + 1", "owner.epoch or 1"),),
+        (_SAME_EPOCH,),
         "log",
     ),
     Bug(
         "real log: the second decision wins",
         "a later decision replaces the first",
         "50 65",
-        (Edit(f"{_BATCH}._decided", "if transaction.decided is None:", "if True:"),),
+        (_LAST_DECISION,),
         "log",
     ),
     Bug(
         "real log: fingerprint ignored",
         "a submit with the same key and another input joins the first",
         "42-43",
-        (Edit(f"{_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),),
+        (ANY_INPUT,),
         "log",
     ),
     Bug(
         "real log: a cancel does not bind its key",
         "the key of a cancel is free again after its batch",
         "47b",
-        (
-            Edit(
-                f"{_BATCH}._store_begun",
-                "self._rows[_INSERT_KEY].append(",
-                "if record.saga:\n        self._rows[_INSERT_KEY].append(",
-            ),
-        ),
+        (_CANCEL_UNBOUND,),
         "log",
     ),
     Bug(
         "real log: an old append is processed",
         "an append that a later one has overtaken is processed",
         "10d 36-37",
-        (Edit(f"{_STORE}._is_fresh", "if request.sequence <= last:", "if False:"),),
+        (_ANY_SEQUENCE,),
         "log",
     ),
     Bug(
         "real log: sequences in memory only",
         "after a restart the log processes an append again",
         "10d 65",
-        (Edit(f"{_STORE}._append", "self._save_sequences(requests)", "pass"),),
+        (Edit(f"{_STORE}._append", "self._save_sequences(requests, changes)", "pass"),),
         "log",
     ),
-    Bug(
-        "real log: Begun of an old epoch",
-        "an id may be of any epoch",
-        "10d",
-        (
-            Edit(
-                f"{_BATCH}._begins_now",
-                "return epoch_of(transaction) ==",
-                "return True or epoch_of(transaction) ==",
-            ),
-        ),
-        "log",
-    ),
+    Bug("real log: Begun of an old epoch", "an id may be of any epoch", "10d", (_ANY_ID,), "log"),
     Bug(
         "real log: Ended without a decision",
         "a transaction may end undecided",
@@ -260,8 +216,8 @@ REAL_LOG: Final = (
         (
             Edit(
                 f"{_STORE}._load",
-                "self._open, self._unsettled = load_open(connection)",
-                "self._open, self._unsettled = load_open(connection)\n"
+                "self._index = TimeIndex()",
+                "self._index = TimeIndex()\n"
                 "    for transaction in self._open.values():\n"
                 "        transaction.decided = None",
             ),

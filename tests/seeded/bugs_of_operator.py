@@ -10,16 +10,10 @@ _OPERATOR_ACTIONS, _RECOVERY = (
     "raytx.orchestrator.core.operator_actions:OperatorActions",
     "raytx.orchestrator.core.recovery:Recovery",
 )
-_MODEL, _BATCH = (
-    "raytx.orchestrator.testing.simulation.log_model:LogModel",
-    "raytx.orchestrator.transaction_log.append:Batch",
-)
+_BATCH = "raytx.orchestrator.transaction_log.append:Batch"
+_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
 _ABORT = '__import__("raytx.orchestrator.core.records").orchestrator.core.records.Decision.ABORT'
-_ANY_DECISION = Edit(
-    f"{_MODEL}._resolved",
-    "entry.decided is not None and entry.decided.decision is record.decision",
-    "True",
-)
+_ANY_DECISION = Edit(f"{_BATCH}._resolve", "or not required", "")
 
 OPERATOR: Final = (
     Bug(
@@ -44,12 +38,14 @@ OPERATOR: Final = (
             ),
             _ANY_DECISION,
             Edit(
-                f"{_MODEL}._resolved", " or not record.step or record.step not in entry.parked", ""
+                f"{_BATCH}._resolve",
+                "or not record.step or record.step not in transaction.parked",
+                "",
             ),
             Edit(
-                f"{_MODEL}._resolved",
-                "del entry.parked[record.step]",
-                "entry.parked.pop(record.step, None)",
+                f"{_BATCH}._resolve",
+                "del transaction.parked[record.step]",
+                "transaction.parked.pop(record.step, None)",
             ),
         ),
         "trip",
@@ -75,11 +71,7 @@ OPERATOR: Final = (
         "resolved steps are not recovered",
         "an ended transaction is not recovered, though a ledger does not agree yet",
         "76",
-        (
-            Edit(
-                f"{_MODEL}.take", "if (entry.ended and not entry.unsettled) or", "if entry.ended or"
-            ),
-        ),
+        (Edit(f"{_STORE}._take", "self._open | self._unsettled", "self._open"),),
         "trip",
     ),
     Bug(
@@ -110,9 +102,9 @@ REAL_LOG_OPERATOR: Final = (
         "76",
         (
             Edit(
-                "raytx.orchestrator.transaction_log.store:LogStore._load",
-                "self._open, self._unsettled = load_open(connection)",
-                "self._open, self._unsettled = load_open(connection)\n"
+                f"{_STORE}._load",
+                "self._index = TimeIndex()",
+                "self._index = TimeIndex()\n"
                 "    for transaction in self._open.values():\n"
                 "        transaction.resolved = None",
             ),

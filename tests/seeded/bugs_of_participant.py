@@ -9,10 +9,8 @@ from raytx.orchestrator.core.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
 _RUNNER, _FENCE = "raytx.actors.runtime.batch:BatchRunner", "raytx.actors.runtime.ledger:Fence"
-_STORE, _ACTOR = (
-    "raytx.actors.runtime.memory_store:MemoryStore",
-    "raytx.actors.runtime.actor:ServiceActor",
-)
+_STORE, _ACTOR = ("raytx.actors.runtime.store:Store", "raytx.actors.runtime.actor:ServiceActor")
+_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
 _CALLS = "raytx.actors.runtime.async_calls:AsyncCalls"
 _TO_STORE = "self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)"
 
@@ -175,7 +173,7 @@ FENCES: Final = (
         "two processes write one store",
         "a service does not check whether a successor has opened its store",
         "66",
-        (Edit(f"{_STORE}.begin", "if self._journal.owner != self._owner:", "if False:"),),
+        (Edit(f"{_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name == "log"'),),
     ),
 )
 
@@ -186,9 +184,9 @@ DISKS: Final = (
         "19 61-62",
         (
             Edit(
-                f"{_STORE}.commit",
-                "self._journal.commit(self._staged)",
-                "self._journal.entries.append(self._staged)",
+                f"{_TABLES}.commit",
+                "self._journal.commit",
+                '(self._journal.commit if self.name == "log" else self._journal.entries.append)',
             ),
         ),
     ),
@@ -196,14 +194,20 @@ DISKS: Final = (
         "a service opens without a sync",
         "answers use what an earlier process wrote and did not sync",
         "56b",
-        (Edit(f"{_STORE}.__init__", "journal.commit(self._staged)", "pass"),),
+        (Edit(f"{_TABLES}.__init__", "journal.commit(", 'self.name == "log" and journal.commit('),),
         "blackout",
     ),
     Bug(
         "state without its rows",
         "the state of a batch is durable, its ledger rows are not",
         "19",
-        (Edit(f"{_STORE}.write", "Entry(dict(rows), ", "Entry({}, "),),
+        (
+            Edit(
+                f"{_STORE}.write",
+                "ServiceChanges(new, voted, changed,",
+                "ServiceChanges([], [], [],",
+            ),
+        ),
     ),
 )
 
@@ -376,7 +380,7 @@ RETENTION: Final = (
         "exempt rows are purged",
         "rows of transactions that are open below the watermark are purged",
         "90",
-        (Edit(f"{_STORE}.retain", " and key[0] not in joined.exempt", ""),),
+        (Edit(f"{_STORE}.retain", "joined.exempt", "()"),),
         "trip",
     ),
     Bug(
@@ -405,10 +409,9 @@ RETENTION: Final = (
         (
             Edit(
                 f"{_STORE}.retain",
-                "end = oldest_id(joined.watermark_ms)",
-                "joined = joined if not self.rows else joined.joined(int(max(self.rows)[0][:12], "
-                "16), ())\n"
-                "    end = oldest_id(joined.watermark_ms)",
+                "retention.exempt)",
+                'retention.exempt)'
+                '.joined(int(self.tables.newest_transaction()[:12] or "0", 16), ())',
             ),
         ),
     ),

@@ -49,9 +49,9 @@ RECOVERY: Final = (
         "7",
         (
             Edit(
-                "raytx.orchestrator.testing.simulation.log_model:LogModel.take",
-                "if (entry.ended and not entry.unsettled) or",
-                "if entry.decided or",
+                "raytx.orchestrator.transaction_log.store:LogStore._take",
+                "partition in asked",
+                "partition in asked and not transaction.decided",
             ),
         ),
     ),

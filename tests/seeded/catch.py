@@ -1,23 +1,22 @@
-"""Runs the checks on a seeded bug: random schedules, a scenario, or the log's property test."""
+"""Runs the checks on a seeded bug: random schedules, a scenario, or the conformance suite."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass
 from functools import cache
 
-from hypothesis import Phase, Verbosity, settings
-from hypothesis.stateful import run_state_machine_as_test
-
-from property.test_log_model import LogAgainstModel
+from conformance.engines import SqliteEngine
+from conformance.log_batches import run_log
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.testing import Options, Scenario, Simulator, Workload, given
 from seeded.patching import Bug
 from seeded.trips import app as trips
 from simulation.checkout import app as checkout
 
-EXAMPLES_MAX = 200
+LOG_SEEDS_MAX = 50
 SCHEDULES = ("order", "trip", "purchase")
 
 
@@ -27,7 +26,7 @@ class Caught:
 
     Attributes:
         seed: that caught it, -1 where none did.
-        tried: how many seeds (examples, where the log's property test hunts).
+        tried: how many seeds.
         by: the guarantee's letter and what was found; empty where it escaped.
     """
 
@@ -92,36 +91,13 @@ def _hunt_blackout(bug: Bug) -> Caught:
 
 
 def _hunt_log(bug: Bug) -> Caught:
-    class Counted(LogAgainstModel):
-        runs = 0
-
-        def __init__(self) -> None:
-            super().__init__()
-            Counted.runs += 1
-
-        def teardown(self) -> None:
-            try:
-                super().teardown()
-            finally:
-                self.directory.cleanup()
-
     began = time.perf_counter()
-    by = ""
     with bug.applied():
-        try:
-            run_state_machine_as_test(
-                Counted,
-                settings=settings(
-                    max_examples=EXAMPLES_MAX,
-                    stateful_step_count=30,
-                    deadline=None,
-                    database=None,
-                    derandomize=True,
-                    phases=[Phase.generate],
-                    verbosity=Verbosity.quiet,
-                ),
-            )
-        except Exception as error:  # noqa: BLE001 - whatever fails has caught it
-            line = next(iter(str(error).splitlines()), "")
-            by = f"property test of the log: {type(error).__name__} {line}"
-    return Caught(bug, -1 if not by else 0, Counted.runs, by, time.perf_counter() - began)
+        for seed in range(LOG_SEEDS_MAX):
+            try:
+                with closing(SqliteEngine()) as engine:
+                    run_log(engine, seed)
+            except AssertionError as error:
+                by = f"conformance suite: {next(iter(str(error).splitlines()), '')}"
+                return Caught(bug, seed, seed + 1, by, time.perf_counter() - began)
+    return Caught(bug, -1, LOG_SEEDS_MAX, "", time.perf_counter() - began)

@@ -87,7 +87,7 @@ class Bug:
         rows: of the catalogue of failures that it concerns.
         changes: several if the product has a second defence against the first.
         workload: what has to catch it: random schedules of "order", "trip" or "purchase" (with a
-            provider outside), the scenario "blackout", or the property test of the real "log".
+            provider outside), the scenario "blackout", or the conformance suite of the "log".
     """
 
     name: str

@@ -10,6 +10,7 @@ from typing import Final
 
 from raytx.actors.runtime.ledger import Action, RowState
 from raytx.orchestrator.core.messages import Kind
+from seeded.bugs_of_log import ANY_INPUT
 from seeded.patching import Bug, Cell, Edit
 
 _CORE, _PROTOCOL = (
@@ -205,8 +206,8 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "90",
             (
                 Edit(
-                    "raytx.actors.runtime.memory_store:MemoryStore.retain",
-                    " and not row.is_open",
+                    "raytx.orchestrator.storage.memory.service_tables:MemoryServiceTables.purge",
+                    "if row[_STATE] not in OPEN_STATES",
                     "",
                 ),
             ),
@@ -222,14 +223,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "the log accepts another input for a key",
             "the log does not compare fingerprints",
             "42-43",
-            (
-                Edit(
-                    "raytx.orchestrator.testing.simulation.log_model:LogModel._begun",
-                    'fits = not record.fingerprint or stored.begun.fingerprint in {b"", '
-                    "record.fingerprint}",
-                    "fits = True",
-                ),
-            ),
+            (ANY_INPUT,),
         ),
         "the shard compares again before it answers; see 'fingerprint ignored at the log'",
     ),
@@ -240,15 +234,15 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "56b",
             (
                 Edit(
-                    "raytx.orchestrator.testing.simulation.log_model:MemoryLog.__init__",
-                    'journal.commit(("_opened", None, 0))',
-                    "pass",
+                    "raytx.orchestrator.storage.memory.tables:MemoryTables.__init__",
+                    "journal.commit(",
+                    'self.name != "log" and journal.commit(',
                 ),
             ),
         ),
         (
             "every append and every takeover syncs what was written before it. Only reads do not, "
-            "and callers in the simulator look nothing up. For the real log, the tests of the "
+            "and callers in the simulator look nothing up. For SQLite, the tests of the "
             "simulated disk cover it"
         ),
     ),
@@ -260,7 +254,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             (
                 Edit(
                     "raytx.orchestrator.testing.simulation.log:SimulatedLog.on_load",
-                    "if self._log.superseded else",
+                    "if superseded else",
                     "if False else",
                 ),
             ),

@@ -18,13 +18,10 @@ from seeded.survivors import SURVIVORS
 
 # Seeds that are tried with the same mix of faults if the known one does not catch the bug any more
 FURTHER = 300
-# Only one of the real log's runs here: each takes seconds
-OF_THE_REAL_LOG = "real log: the second decision wins"
-SHORT = [bug for bug in BUGS if bug.workload != "log" or bug.name == OF_THE_REAL_LOG]
 KNOWN: dict[str, int] = json.loads(SEEDS.read_text())
 
 
-@pytest.mark.parametrize("bug", SHORT, ids=lambda bug: bug.name)
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_seeded_bug_is_caught(bug: Bug) -> None:
     known = KNOWN.get(bug.name, 0)
     options = draw(SeededRandom(known)) if bug.workload in SCHEDULES else None
@@ -60,7 +57,7 @@ def test_there_are_enough_and_each_is_named_once() -> None:
 
 
 def test_every_bug_fits_the_product() -> None:
-    """Also those that only `python -m tests.seeded.hunt` tries."""
+    """Also those that only `python -m tests.seeded.hunt --survivors` tries."""
     for bug in [*BUGS, *(survivor for survivor, _ in SURVIVORS)]:
         with bug.applied():
             pass

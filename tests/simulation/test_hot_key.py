@@ -17,8 +17,7 @@ import pytest
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import finish_first
-from raytx.actors.runtime.memory_store import MemoryStore
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, State
 from raytx.actors.shop import open_books, place_order
 from raytx.actors.shop.inventory import Inventory, Reserved, ReserveRequest
@@ -30,7 +29,8 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.messages import OutcomeStatus, SubmitRequest
 from raytx.orchestrator.core.records import AppendResult, AppendStatus, Decided
 from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.testing.simulation.journal import Journal
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 
 TURN_MS = 20
 # Orders at once, so that a queue forms
@@ -73,7 +73,9 @@ class Shop:
 
     def __init__(self, inventory: Inventory, order: Order) -> None:
         services = [inventory, Payment(), Shipping(), Notification()]
-        self.stores = {service.name: MemoryStore(Journal(service.name)) for service in services}
+        self.stores = {
+            service.name: Store(MemoryServiceTables(Journal(service.name))) for service in services
+        }
         self.runners = {s.name: BatchRunner(s.name, s.bound, self.stores[s.name]) for s in services}
         self.queues: dict[str, deque[Work]] = {service.name: deque() for service in services}
         self.order = order

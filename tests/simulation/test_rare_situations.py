@@ -44,7 +44,9 @@ def marked(cluster: SimulatedCluster) -> set[str]:
 
 def only_transaction(cluster: SimulatedCluster) -> str:
     (found,) = (
-        txn for txn, entry in cluster.roles["log"].model.transactions.items() if not entry.ended
+        txn
+        for txn, entry in cluster.roles["log"].contents.transactions.items()
+        if not entry.ended_ms
     )
     return found
 
@@ -119,8 +121,8 @@ def test_taking_partitions_again_returns_nothing_that_the_shard_has_begun(
     cluster.send(Message(shard, "log", "take", cluster.next_call(), take))
     settle(cluster)
     assert "11" in marked(cluster)
-    assert log.model.owners[partition_of_key("k")][1] == epoch_of(transaction)
-    assert log.model.transactions[transaction].recoveries == 0
+    assert log.owner(partition_of_key("k")).epoch == epoch_of(transaction)
+    assert log.contents.transactions[transaction].recoveries == 0
     assert [told.outcome.status for told in cluster.answers] == [OutcomeStatus.COMMITTED]
     occurred("11")
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from math import isqrt
 
 from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.storage.memory.journal import Point
 from raytx.orchestrator.testing.simulation.cluster import LATE_MS, SimulatedCluster, ViolationError
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options
-from raytx.orchestrator.testing.simulation.journal import Point
 from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.workload import InitialState, Workload

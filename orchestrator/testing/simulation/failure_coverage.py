@@ -26,11 +26,12 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.transaction import Phase, Transaction
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.memory.journal import Journal, Point
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.orchestrator.testing.simulation.client import Answer, SimulatedClient
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
-from raytx.orchestrator.testing.simulation.journal import Journal, Point
 from raytx.orchestrator.testing.simulation.log import SimulatedLog
-from raytx.orchestrator.testing.simulation.log_model import LogModel
 from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
 from raytx.orchestrator.testing.simulation.service import SimulatedService
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
@@ -143,15 +144,15 @@ class FailureCoverage:
                 if log is not None and isinstance(record, Ended)
                 else None
             )
-            if entry is not None and not entry.ended:
+            if entry is not None and not entry.ended_ms:
                 self.marks.fire("8")
 
-    def _recovering(self, shard: SimulatedShard, log: LogModel | None) -> bool:
+    def _recovering(self, shard: SimulatedShard, log: LogContents | None) -> bool:
         if shard.serving:
             return any(txn.recovered for txn in shard.open)
         mine = set(shard.partitions)
         return log is not None and any(
-            not e.ended and partition_of(txn) in mine for txn, e in log.transactions.items()
+            not e.ended_ms and partition_of(txn) in mine for txn, e in log.transactions.items()
         )
 
     def _service_dying(self, service: SimulatedService, when: str) -> None:
@@ -225,13 +226,13 @@ class FailureCoverage:
                 elif isinstance(item.record, Decided):
                     self.marks.fire("13")
 
-    def taking(self, request: TakeRequest, log: LogModel) -> None:
+    def taking(self, request: TakeRequest, log: SimulatedLog) -> None:
         """Note that partitions are about to be taken."""
         for partition in request.partitions:
-            _, epoch, incarnation = log.owners.get(partition, (-1, 0, ""))
+            _, epoch, incarnation = log.owner(partition)
             if incarnation == request.incarnation and any(
-                not entry.ended and partition_of(txn) == partition and epoch_of(txn) == epoch
-                for txn, entry in log.transactions.items()
+                not entry.ended_ms and partition_of(txn) == partition and epoch_of(txn) == epoch
+                for txn, entry in log.contents.transactions.items()
             ):
                 self.marks.fire("11")
 
@@ -250,8 +251,8 @@ class FailureCoverage:
         self.marks.fire("16")
         log = self._log()
         for key in keys:
-            entry = log.transactions.get(log.keys.get(key, "")) if log is not None else None
-            if entry is not None and not entry.ended:
+            entry = log.by_key(key) if log is not None else None
+            if entry is not None and not entry.ended_ms:
                 self.marks.fire("10")
 
     def asked_wrongly(self) -> None:
@@ -362,13 +363,13 @@ class FailureCoverage:
         if process is not None and self._cluster.roles.get(process.role) is not process:
             self.marks.fire("12")
 
-    def _log(self) -> LogModel | None:
+    def _log(self) -> LogContents | None:
         log = self._cluster.roles.get("log")
-        return log.model if isinstance(log, SimulatedLog) and log.ready else None
+        return log.contents if isinstance(log, SimulatedLog) and log.ready else None
 
     def _open(self) -> bool:
         log = self._log()
-        return log is not None and any(not entry.ended for entry in log.transactions.values())
+        return log is not None and any(not entry.ended_ms for entry in log.transactions.values())
 
 
 def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> Iterable[str]:
@@ -392,12 +393,5 @@ def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> I
         yield "7"
 
 
-def _decides(entry: tuple[str, object, int]) -> bool:
-    operation, requests, _ = entry
-    return (
-        operation == "_append"
-        and isinstance(requests, list)
-        and any(
-            isinstance(item.record, Decided) for request in requests for item in request.records
-        )
-    )
+def _decides(turn: Turn) -> bool:
+    return turn.changes is not None and bool(turn.changes.committed or turn.changes.aborted)

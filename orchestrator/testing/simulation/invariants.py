@@ -14,12 +14,12 @@ from raytx.orchestrator.core.saga import Context, decode_plain, encode_plain
 from raytx.orchestrator.values.codec import to_plain
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.core.records import Begun
+    from raytx.orchestrator.core.records import Begun, StoredTransaction
     from raytx.orchestrator.core.saga import Saga
     from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, StepState
+    from raytx.orchestrator.storage.memory.log_tables import LogContents
     from raytx.orchestrator.testing.simulation.client import Answer
     from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-    from raytx.orchestrator.testing.simulation.log_model import Entry, LogModel
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
 _NEXT = {
@@ -73,7 +73,7 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
 
 
 def _atomicity(
-    cluster: SimulatedCluster, log: LogModel, readers: Mapping[str, LedgerReader]
+    cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
     """A, D, H: rows and decisions agree, and nothing is held without need."""
     plans = {key: Plan(saga.name, saga.steps) for key, saga in cluster.sagas.items()}
@@ -82,8 +82,7 @@ def _atomicity(
     for name, reader in readers.items():
         for row in reader.states():
             rows.setdefault(row.transaction, []).append(Found(name, row))
-    for txn in log.transactions:
-        stored = log.stored(txn)
+    for txn, stored in log.transactions.items():
         plan = plans.get((stored.begun.saga, stored.begun.version))
         verdict = judge(
             txn,
@@ -107,7 +106,7 @@ def _same(state: State) -> State:
     return state
 
 
-def _purged(cluster: SimulatedCluster, log: LogModel, histories: Histories) -> Iterator[Finding]:
+def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -> Iterator[Finding]:
     """A, H: purged transactions had ended as decided, and nothing was purged before its end."""
     oldest = oldest_id(log.watermark_ms)
     last: dict[str, dict[tuple[str, str], Found]] = {
@@ -119,7 +118,7 @@ def _purged(cluster: SimulatedCluster, log: LogModel, histories: Histories) -> I
                 last.setdefault(row.transaction, {})[name, row.step] = Found(name, row)
     for txn, found in last.items():
         if txn in log.transactions:
-            stored = log.stored(txn)
+            stored = log.transactions[txn]
             saga = cluster.sagas.get((stored.begun.saga, stored.begun.version))
             plan = Plan(saga.name, saga.steps) if saga else None
             verdict = judge(
@@ -150,7 +149,7 @@ def _services(readers: Mapping[str, LedgerReader]) -> Iterator[Finding]:
             yield "C", f"{name}: {text}"
 
 
-def _answers(cluster: SimulatedCluster, log: LogModel) -> Iterator[Finding]:
+def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
     """K: all callers with the same key got the same answer, and it is true."""
     first_answers: dict[str, Answer] = {}
     for answer in cluster.answers:
@@ -170,7 +169,7 @@ def _answers(cluster: SimulatedCluster, log: LogModel) -> Iterator[Finding]:
 
 
 def _contents(
-    cluster: SimulatedCluster, log: LogModel, readers: Mapping[str, LedgerReader]
+    cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
     """K, R: answers fit requests and stored votes, and recovery repeated the same requests."""
     oldest = oldest_id(log.watermark_ms)
@@ -194,7 +193,10 @@ def _contents(
 
 
 def _results(
-    cluster: SimulatedCluster, entry: Entry, answer: Answer, readers: Mapping[str, LedgerReader]
+    cluster: SimulatedCluster,
+    entry: StoredTransaction,
+    answer: Answer,
+    readers: Mapping[str, LedgerReader],
 ) -> Iterator[Finding]:
     results = {result.step: decode_plain(result.result) for result in answer.outcome.results}
     for step in _saga(cluster, entry.begun).prepares:

@@ -2,55 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from raytx.orchestrator.core.records import (
-    Act,
-    AppendReply,
-    AppendRequest,
-    TakeReply,
-    TakeRequest,
-    encode,
-)
-from raytx.orchestrator.testing.simulation.log_model import LogModel
+from raytx.orchestrator.core.records import AppendRequest, TakeRequest, encode
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.storage.tables import Owner, StoreFullError
 from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
+from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
     from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 
+PURGE_MAX = 100
+_NO_OWNER = Owner(-1, 0, "")
 _APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 
 
-class AnyLog(Protocol):
-    """A store of the log: a model or the real one."""
-
-    @property
-    def model(self) -> LogModel:
-        """Its contents."""
-
-    @property
-    def superseded(self) -> bool:
-        """Whether a successor has opened the file."""
-
-    def append(self, requests: Sequence[AppendRequest], now_ms: int) -> list[AppendReply]:
-        """Append a group durably; return no replies where the disk is full."""
-
-    def take(self, request: TakeRequest, now_ms: int) -> TakeReply:
-        """Give partitions to a shard's incarnation."""
-
-    def pause(self, act: Act, now_ms: int) -> None:
-        """Pause or resume a saga or a service, durably."""
-
-    def owner(self, partition: int) -> tuple[int, int, str]:
-        """Return shard, epoch and incarnation of a partition."""
-
-
 class SimulatedLog(SimulatedProcess):
-    """One process of the transaction log."""
+    """One process of the transaction log, around the production `LogStore`.
+
+    Attributes:
+        contents: of its store after its last turn, once it is ready.
+    """
+
+    contents: LogContents
 
     def __init__(self, cluster: SimulatedCluster, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
@@ -63,17 +42,21 @@ class SimulatedLog(SimulatedProcess):
         if self.cluster.stores.cannot_write(self.role):
             self.after(300, self.boot)
             return
-        self._log = self.cluster.stores.open_log()
-        for txn, entry in self._log.model.transactions.items():
+        cluster, tables = self.cluster, self.cluster.stores.open_log()
+        self._log = LogStore(
+            tables, cluster.run, cluster.options.retention_ms, clock=lambda: cluster.now_ms
+        )
+        cluster.log_epoch = tables.epoch
+        self._read_contents()
+        for txn, entry in self.contents.transactions.items():
             if entry.decided is not None:
                 self.cluster.decided(txn, entry.decided)
         self.ready = True
         self._schedule_commit()
 
-    @property
-    def model(self) -> LogModel:
-        """Its contents."""
-        return self._log.model
+    def owner(self, partition: int) -> Owner:
+        """Return the owner of a partition; shard -1 where it has none."""
+        return self._log.owner(partition) or _NO_OWNER
 
     def on_append(self, message: Message) -> None:
         """Handle an `AppendRequest`."""
@@ -90,8 +73,11 @@ class SimulatedLog(SimulatedProcess):
         # Like a reader of the file, it sees what a successor has written by now.
         if self.ready:
             key, transaction = message.body
-            model = self.cluster.stores.read_log() if self._log.superseded else self._log.model
-            self.answer(message, model.find(key, transaction))
+            superseded = self.cluster.log_epoch != self._log.tables.epoch
+            log = self.cluster.stores.read_log() if superseded else self.contents
+            self.answer(
+                message, log.transactions.get(transaction) if transaction else log.by_key(key)
+            )
 
     def on_pause(self, message: Message) -> None:
         """Handle an `Act` that pauses or resumes."""
@@ -102,12 +88,12 @@ class SimulatedLog(SimulatedProcess):
     def on_pauses(self, message: Message) -> None:
         """Return what is paused."""
         if self.ready:
-            self.answer(message, self._log.model.pauses)
+            self.answer(message, self._log.pauses)
 
     def on_owner(self, message: Message) -> None:
         """Return the owner of a partition."""
         if self.ready:
-            self.answer(message, self._log.owner(message.body))
+            self.answer(message, self.owner(message.body))
 
     def _schedule_commit(self) -> None:
         if self.ready and not self._busy and self._waiting:
@@ -123,9 +109,12 @@ class SimulatedLog(SimulatedProcess):
         waiting, self._waiting = self._waiting, []
         for message in [m for m in waiting if m.method == "take"]:
             request = _TAKE.decode(message.body)
-            self.cluster.coverage.taking(request, self._log.model)
-            self.answer(message, encode(self._log.take(request, self.cluster.wall_ms)))
+            self.cluster.coverage.taking(request, self)
+            reply = self._log.take(request, self.cluster.wall_ms)
+            self._read_contents()
+            self.answer(message, encode(reply))
         self._append([m for m in waiting if m.method == "append"])
+        self._purge()
         self._busy = False
         self._schedule_commit()
 
@@ -133,13 +122,15 @@ class SimulatedLog(SimulatedProcess):
         if not messages:
             return
         requests = [_APPEND.decode(message.body) for message in messages]
-        replies = self._log.append(requests, self.cluster.wall_ms)
-        if not replies:
-            # The disk is full: the callers repeat their requests.
+        try:
+            replies = self._log.append(requests, self.cluster.wall_ms)
+        except StoreFullError:
+            # The callers repeat their requests.
             return
+        self._read_contents()
         for request in requests:
             for record in [item.record for item in request.records]:
-                stored = self._log.model.transactions.get(record.transaction)
+                stored = self.contents.transactions.get(record.transaction)
                 if stored is not None and stored.decided is not None:
                     self.cluster.decided(record.transaction, stored.decided)
         for message, request, reply in zip(messages, requests, replies, strict=True):
@@ -148,3 +139,13 @@ class SimulatedLog(SimulatedProcess):
                 records = [item.record for item in request.records]
                 self.cluster.operator.stored(zip(records, reply.results, strict=True))
             self.answer(message, encode(reply))
+
+    def _purge(self) -> None:
+        """Purge as soon as something has expired: the protocol must not rely on a delay."""
+        if self.contents.expired(self._log.watermark_ms):
+            with suppress(StoreFullError):
+                self._log.purge(self.cluster.wall_ms, PURGE_MAX)
+            self._read_contents()
+
+    def _read_contents(self) -> None:
+        self.contents = self.cluster.stores.read_log(self._log.tables)

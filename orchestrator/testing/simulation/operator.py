@@ -106,7 +106,7 @@ class Operator:
         )
         begun = [
             one.begun
-            for one in log.model.transactions.values()
+            for one in log.contents.transactions.values()
             if (one.begun.saga, one.begun.version) in cluster.sagas
             # No shard takes the partitions of the opening transactions.
             and partition_of(one.begun.transaction) in cluster.partitions

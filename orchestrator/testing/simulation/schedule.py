@@ -151,19 +151,15 @@ def at_rest(cluster: SimulatedCluster) -> bool:
         return False
     # Where two processes of the log are alive, the older one may have opened the file last. The
     # other one learns what it has stored only when it writes.
-    model = cluster.stores.read_log() if "log" in cluster.zombies else log.model
-    return all(entry.ended and not entry.unsettled for entry in model.transactions.values())
+    contents = cluster.stores.read_log() if "log" in cluster.zombies else log.contents
+    return not contents.held()
 
 
 def _unfinished(cluster: SimulatedCluster) -> str:
     log = cluster.log
     if log is None or not log.ready:
         return "the log does not serve"
-    open_ = [
-        f"{t} {list(e.parked)}"
-        for t, e in log.model.transactions.items()
-        if not e.ended or e.unsettled
-    ]
+    open_ = [f"{t} {[one.step for one in e.parked]}" for t, e in log.contents.held().items()]
     return f"open: {open_}; callers waiting: {bool(cluster.client and cluster.client.waiting)}"
 
 

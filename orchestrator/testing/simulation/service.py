@@ -14,6 +14,7 @@ from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.call_thread import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.operation import BoundService, Call, NotYet, Operation, Refused
 from raytx.actors.runtime.outside_calls import REPORT_AFTER_MS, undoes_unknown
+from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import (
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from raytx.actors.runtime.operation import State
-    from raytx.actors.runtime.store import Store
     from raytx.orchestrator.core.settings import FaultSettings
     from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 
@@ -302,7 +302,7 @@ class _Process(ServiceProcess):
         return _operations(self._cluster.app, spec.name)
 
     def open_store(self, spec: ParticipantSpec) -> Store:
-        return self._cluster.stores.open_service(spec.name)
+        return Store(self._cluster.stores.open_service(spec.name))
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
         return _SimulatedWriter(name, failed, self._service)

@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.cluster import WALL_MS, SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.schedule import Run, run_schedule, settle
@@ -177,7 +177,13 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
         from raytx.orchestrator.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
 
         initial = empty_disks(app)
-    cluster = SimulatedCluster(initial, Options(), SeededRandom(0))
+    return _opened(initial)
+
+
+def _opened(initial: InitialState) -> InitialState:
+    app = initial.app
+    # Leaves the watermark unset: once set, it would rise too slowly for a schedule's retention
+    cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
     cluster.start_all()
     cluster.run_until(20)
     for number, (name, data) in enumerate(app.opening):

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Protocol
 
-from raytx.actors.runtime.memory_store import MemoryStore
-from raytx.orchestrator.testing.simulation.journal import Journal, Point
-from raytx.orchestrator.testing.simulation.log_model import LogModel, MemoryLog
+from raytx.orchestrator.storage.memory.journal import Journal, Point
+from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreError, StoreFullError
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.store import Store
     from raytx.orchestrator.runtime.participant import LedgerReader, StepState
     from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-    from raytx.orchestrator.testing.simulation.log import AnyLog
     from raytx.orchestrator.testing.simulation.process import SimulatedProcess
     from raytx.orchestrator.testing.simulation.workload import InitialJournals, InitialState
 
@@ -27,18 +26,18 @@ class Stores(Protocol):
     # None where the log is a real database.
     log_journal: Journal | None
 
-    def open_log(self) -> AnyLog:
+    def open_log(self) -> LogTables:
         """Open the log's file as its new owner."""
 
-    def open_service(self, name: str) -> Store:
+    def open_service(self, name: str) -> ServiceTables:
         """Open a service's file as its new owner.
 
         Raises:
             StoreError: it cannot be opened now.
         """
 
-    def read_log(self) -> LogModel:
-        """Return the contents of the log's file."""
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
+        """Return the log's transactions, keys and watermark; its owner may have them at hand."""
 
     def read_service(self, name: str) -> LedgerReader:
         """Return a reader of a service's file."""
@@ -71,30 +70,6 @@ class Stores(Protocol):
         """Return whether a process should wait for room; False where it finds out by writing."""
 
 
-class _ServiceStore(MemoryStore):
-    """A service's store in a journal, with what its actor asks of the database.
-
-    Args:
-        journal: of the service.
-        has_room: whether the disk has room for new work.
-    """
-
-    def __init__(self, journal: Journal, has_room: Callable[[], bool]) -> None:
-        super().__init__(journal)
-        self.uuid, self.sequence, self.epoch, self.restarts = (
-            "",
-            0,
-            journal.owner,
-            journal.owner - 1,
-        )
-        self._has_room = has_room
-
-    def has_room(self, now_ms: int) -> bool:
-        """Return whether new work may begin; what has begun uses reserved space."""
-        del now_ms
-        return self._has_room()
-
-
 class JournalStores:
     """Journals in memory: batches are written, synced, and lost.
 
@@ -110,25 +85,22 @@ class JournalStores:
             journal.at = self._at
         self.log_journal: Journal | None = self.journals["log"]
         self._cluster, self._initial = cluster, initial
-        self._full: set[str] = set()
 
-    def open_log(self) -> AnyLog:
+    def open_log(self) -> LogTables:
         """Open the log's journal as its new owner."""
-        return MemoryLog(
-            self.journals["log"], self._cluster.options.retention_ms, self._cluster.run
-        )
+        return MemoryLogTables(self.journals["log"], self._cluster.run)
 
-    def open_service(self, name: str) -> Store:
+    def open_service(self, name: str) -> ServiceTables:
         """Open a service's journal as its new owner."""
-        if name in self._full:
-            raise OSError(28, "no space left on device")
-        return cast("Store", _ServiceStore(self.journals[name], lambda: name not in self._full))
+        if self.journals[name].is_full:
+            raise StoreFullError(28, "no space left on device")
+        return MemoryServiceTables(self.journals[name], self._cluster.run)
 
-    def read_log(self) -> LogModel:
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
         """Return the contents of the log's journal."""
-        return MemoryLog(
-            self.journals["log"], self._cluster.options.retention_ms, read_only=True
-        ).model
+        if isinstance(owner, MemoryLogTables):
+            return owner.contents
+        return LogContents.of(self.journals["log"])
 
     def read_service(self, name: str) -> LedgerReader:
         """Return a reader of a service's journal."""
@@ -149,7 +121,6 @@ class JournalStores:
     def snapshot(self) -> InitialState:
         """Return the present state without open transactions, for other clusters to begin with."""
         entries = {name: tuple(journal.entries) for name, journal in self.journals.items()}
-        entries["log"] = (("_restored", self.read_log().snapshot(), 0),)
         return replace(
             self._initial,
             entries=entries,
@@ -175,15 +146,15 @@ class JournalStores:
 
     def fill(self, name: str) -> None:
         """Fill a disk."""
-        self._full.add(name)
+        self.journals[name].is_full = True
 
     def make_room(self, name: str) -> None:
         """Make room on a disk."""
-        self._full.discard(name)
+        self.journals[name].is_full = False
 
     def cannot_write(self, name: str) -> bool:
         """Return whether the disk is full."""
-        return name in self._full
+        return self.journals[name].is_full
 
     def _at(self, journal: Journal, point: Point) -> None:
         cluster = self._cluster
@@ -201,4 +172,4 @@ class JournalStores:
             else:
                 del journal.entries[-1]
             cluster.coverage.disk_failed()
-            raise OSError(5, "input/output error")
+            raise StoreError(5, "input/output error")

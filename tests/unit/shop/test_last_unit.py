@@ -8,13 +8,13 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.memory_store import MemoryStore
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.store import Retention, Store, row_of
 from raytx.actors.service import Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.testing.simulation.journal import Journal
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 
 
 class Take(BaseModel):
@@ -49,7 +49,7 @@ class Seats(Service):
 
 
 def test_the_synchronous_part_decides_on_the_state_of_now(occurred: Callable[..., None]) -> None:
-    store = MemoryStore(Journal("seats"))
+    store = Store(MemoryServiceTables(Journal("seats")))
     runner = BatchRunner("seats", Seats().bound, store)
     both = [
         Command(make_id(5, 3, 1, n), "seat", Kind.PREPARE, 1, 1, "take", encode_plain({}))
@@ -65,5 +65,8 @@ def test_the_synchronous_part_decides_on_the_state_of_now(occurred: Callable[...
         (Status.YES, ""),
         (Status.NO, "GONE"),
     ]
-    assert sorted(row.state for row in store.rows.values()) == [RowState.PREPARED, RowState.REFUSED]
+    assert sorted(row_of(row).state for row in store.tables.contents.rows()) == [
+        RowState.PREPARED,
+        RowState.REFUSED,
+    ]
     occurred("50b")

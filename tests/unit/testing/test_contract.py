@@ -11,7 +11,7 @@ import pytest
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.local import LocalService
-from raytx.actors.runtime.memory_store import MemoryStore
+from raytx.actors.runtime.store import Store, row_of
 from raytx.actors.shop import app
 from raytx.actors.shop.inventory import Inventory
 from raytx.orchestrator.errors import DefiniteError
@@ -305,7 +305,7 @@ def test_an_aborted_opening_is_an_error():
 # is broken is found
 
 
-class Forgetful(MemoryStore):
+class Forgetful(Store):
     """Never finds a row again."""
 
     def load(self, keys):
@@ -316,22 +316,32 @@ class Forgetful(MemoryStore):
         }
 
 
-class ForgetsTombstones(MemoryStore):
+class ForgetsTombstones(Store):
     def load(self, keys):
         return {key: row for key, row in super().load(keys).items() if row.request}
 
 
-class ForgetsAtOpening(MemoryStore):
-    def __init__(self, journal) -> None:
-        super().__init__(journal)
-        self.values.clear()
+class ForgetsAtOpening(Store):
+    def __init__(self, tables) -> None:
+        super().__init__(tables)
+        tables.contents.state.clear()
+
+
+def rows_of(service):
+    return map(row_of, service.tables.contents.rows())
+
+
+def put(service, key, value):
+    service.store.begin()
+    service.store.write({}, {}, {key: value}, {})
+    service.store.commit({}, {key: value})
 
 
 class KeepsRefused(LocalService):
     def turn(self, wall_ms, now_ms):
         mails = super().turn(wall_ms, now_ms)
-        if any(row.code == "SHORT" for row in self.store.rows.values()):
-            self.store.values["held"] = b"\x07"
+        if any(row.code == "SHORT" for row in rows_of(self)):
+            put(self, "held", b"\x07")
         return mails
 
 
@@ -339,14 +349,14 @@ class AppliesLateAnswers(LocalService):
     def answer(self, key):
         # A rollback has joined
         if len(self._calls.waiting(key)) > 1:
-            self.store.values["late"] = b"\x01"
+            put(self, "late", b"\x01")
         super().answer(key)
 
 
 class AnswersRepeatsOtherwise(LocalService):
     def turn(self, wall_ms, now_ms):
         self._committed = {
-            key for key, row in self.store.rows.items() if row.state is RowState.COMMITTED
+            (row.transaction, row.step) for row in rows_of(self) if row.state is RowState.COMMITTED
         }
         return super().turn(wall_ms, now_ms)
 
@@ -370,8 +380,8 @@ def over(store, make_participant=LocalService):
     class Broken(wrong.Courier):
         def local(self, journal, watch=None):
             made = make_participant(self, journal, watch)
-            if store is not MemoryStore:
-                made.store = store(journal)
+            if store is not Store:
+                made.store = store(made.tables)
                 made._runner = BatchRunner(self.name, made._operations, made.store)
             return made
 
@@ -384,9 +394,9 @@ def over(store, make_participant=LocalService):
         (Forgetful, LocalService, {Rule.IDEMPOTENT, Rule.RETRIES}),
         (ForgetsTombstones, LocalService, {Rule.EMPTY}),
         (ForgetsAtOpening, LocalService, {Rule.IDEMPOTENT, Rule.RETRIES, Rule.FINISHES}),
-        (MemoryStore, KeepsRefused, {Rule.NO_LEAK, Rule.EMPTY}),
-        (MemoryStore, AppliesLateAnswers, {Rule.LATE_ANSWER}),
-        (MemoryStore, AnswersRepeatsOtherwise, {Rule.IDEMPOTENT}),
+        (Store, KeepsRefused, {Rule.NO_LEAK, Rule.EMPTY}),
+        (Store, AppliesLateAnswers, {Rule.LATE_ANSWER}),
+        (Store, AnswersRepeatsOtherwise, {Rule.IDEMPOTENT}),
     ],
 )
 def test_a_participant_whose_ledger_is_broken_is_found(store, make_participant, rules):

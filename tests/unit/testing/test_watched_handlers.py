@@ -17,7 +17,7 @@ from raytx.orchestrator.core.messages import (
 )
 from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.testing.simulation.journal import Journal
+from raytx.orchestrator.storage.memory.journal import Journal
 
 
 def send(participant, *commands: Command) -> list[Reply]:

@@ -1,22 +1,18 @@
 """The rules of the transaction log in the simplest form: dictionaries, one record at a time.
 
-A property test compares the real log with it, and the simulator uses it where the disk is not under
-test.
+It shares no code with the log, which has to give the same answers on every engine.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from raytx.orchestrator.core.ids import began_ms_of, epoch_of, oldest_id, partition_of
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import (
     NOTHING_PAUSED,
-    RECORD_SCHEMA,
     Act,
-    AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
@@ -32,11 +28,7 @@ from raytx.orchestrator.core.records import (
     Resolved,
     State,
     StoredTransaction,
-    TakeReply,
-    TakeRequest,
 )
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.testing.simulation.journal import Journal
 
 
 @dataclass(slots=True)
@@ -59,18 +51,6 @@ class Entry:
         return any(one.awaited for one in self.resolved.values())
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """The contents of a log whose transactions have all ended.
-
-    Nothing changes it any more, so copies share it.
-    """
-
-    owners: Mapping[int, tuple[int, int, str]]
-    transactions: Mapping[str, Entry]
-    keys: Mapping[str, str]
-
-
 class LogModel:
     """What the log should contain."""
 
@@ -82,7 +62,7 @@ class LogModel:
         # By shard: incarnation, sequence.
         self.newest: dict[int, tuple[str, int]] = {}
         self.watermark_ms = 0
-        self._now_ms = 0
+        self.now_ms = 0
         self.acts: list[Act] = []
         self.pauses = NOTHING_PAUSED
 
@@ -95,7 +75,9 @@ class LogModel:
         if was_paused is (act.kind is ActKind.PAUSE):
             return
         mine = [] if was_paused else [Pause(act.saga, act.service, act.who, act.reason, act.at_ms)]
-        self.pauses = Pauses(self.pauses.version + 1, others + mine)
+        self.pauses = Pauses(
+            self.pauses.version + 1, sorted(others + mine, key=lambda one: (one.saga, one.service))
+        )
         self.acts.append(act)
 
     def take(
@@ -134,35 +116,22 @@ class LogModel:
             self._record(request.incarnation, item.epoch, item.record) for item in request.records
         ]
 
-    def retain(self, now_ms: int, retention_ms: int) -> None:
-        """Raise the watermark, and purge what ended before it."""
-        self._now_ms = now_ms
-        candidate = now_ms - retention_ms
-        if candidate <= self.watermark_ms:
-            return
-        holding = [
-            txn for txn, entry in self.transactions.items() if not entry.ended and not entry.parked
-        ]
-        candidate = min([candidate, *(began_ms_of(txn) for txn in holding)])
-        self.watermark_ms = max(self.watermark_ms, candidate)
-        oldest = oldest_id(self.watermark_ms)
-        gone = [
+    def highest_watermark_ms(self, retention_ms: int) -> int:
+        """Return how far the watermark may rise now."""
+        holding = [t for t, e in self.transactions.items() if not e.ended and not e.parked]
+        return max(self.watermark_ms, min([self.now_ms - retention_ms, *map(began_ms_of, holding)]))
+
+    def expired(self, before_ms: int) -> set[str]:
+        """Return the transactions that began and ended before a time, and are settled."""
+        return {
             t
             for t, e in self.transactions.items()
-            if t < oldest and e.ended and e.ended < self.watermark_ms and not e.unsettled
-        ]
-        for txn in gone:
-            del self.keys[self.transactions.pop(txn).begun.key]
+            if began_ms_of(t) < before_ms and 0 < e.ended < before_ms and not e.unsettled
+        }
 
-    def find(self, key: str, transaction: str) -> StoredTransaction | None:
-        """Return a transaction by id, or by key where the id is empty."""
-        txn = transaction or self.keys.get(key, "")
-        return self.stored(txn) if txn in self.transactions else None
-
-    def snapshot(self) -> Snapshot:
-        """Return the contents, once every transaction has ended."""
-        assert all(entry.ended and not entry.unsettled for entry in self.transactions.values())
-        return Snapshot(self.owners, self.transactions, self.keys)
+    def forget(self, txn: str) -> None:
+        """Delete a transaction, and free its key."""
+        del self.keys[self.transactions.pop(txn).begun.key]
 
     def exempt(self) -> list[str]:
         """Return open transactions below the watermark."""
@@ -299,7 +268,7 @@ class LogModel:
 
     def _end_ms(self, at_ms: int) -> int:
         """Return when retention begins: at the end, or now where that is more than a minute ago."""
-        return self._now_ms if at_ms < self._now_ms - 60_000 else at_ms
+        return self.now_ms if at_ms < self.now_ms - 60_000 else at_ms
 
     def _state(self, entry: Entry) -> State:
         if entry.decided is None:
@@ -307,102 +276,3 @@ class LogModel:
         if entry.decided.decision is Decision.COMMIT:
             return State.COMMITTED if entry.ended else State.COMMITTING
         return State.ABORTED if entry.ended else State.ABORTING
-
-
-class MemoryLog:
-    """The model over a journal: the simulator's log where the disk is not under test.
-
-    Args:
-        journal: the durable data.
-        retention_ms: how long ended transactions are kept.
-        run: a shard of another run gets no partitions.
-        read_only: read the journal beside its owner.
-    """
-
-    def __init__(
-        self, journal: Journal, retention_ms: int, run: str = "", *, read_only: bool = False
-    ) -> None:
-        self.model, self._run = LogModel(), run
-        self._journal, self._retention_ms = journal, retention_ms
-        for operation, argument, now_ms in journal.entries:
-            if operation != "_opened":
-                getattr(self, operation)(argument, now_ms)
-        if not read_only:
-            journal.owner += 1
-            # Syncs what an earlier owner has left unsynced, before anything is answered from it.
-            journal.commit(("_opened", None, 0))
-        self._owner = journal.owner
-
-    @property
-    def superseded(self) -> bool:
-        """Whether a successor has opened the journal."""
-        return self._journal.owner != self._owner
-
-    def append(self, requests: Sequence[AppendRequest], now_ms: int) -> list[AppendReply]:
-        """Append a group durably.
-
-        Raises:
-            OSError: the result is unknown; this process must end.
-            SupersededError: nothing was stored.
-        """
-        answers = self._commit("_append", requests, now_ms)
-        exempt = self.model.exempt()
-        return [
-            AppendReply(
-                RECORD_SCHEMA,
-                results or [],
-                self.model.watermark_ms,
-                exempt,
-                results is None,
-                self.model.pauses.version,
-            )
-            for results in answers
-        ]
-
-    def take(self, request: TakeRequest, now_ms: int) -> TakeReply:
-        """Give partitions to a shard's incarnation."""
-        if request.deployment_run != self._run:
-            return TakeReply(RECORD_SCHEMA, [], [], self.model.watermark_ms, 0, self.model.exempt())
-        found = self._commit("_take", request, now_ms)
-        epochs = [self.model.owners[partition][1] for partition in request.partitions]
-        return TakeReply(
-            RECORD_SCHEMA,
-            epochs,
-            found,
-            self.model.watermark_ms,
-            0,
-            self.model.exempt(),
-            self.model.pauses,
-        )
-
-    def pause(self, act: Act, now_ms: int) -> None:
-        """Pause or resume a saga or a service, durably."""
-        self._commit("_pause", act, now_ms)
-
-    def owner(self, partition: int) -> tuple[int, int, str]:
-        """Return shard, epoch and incarnation of a partition."""
-        return self.model.owners.get(partition, (-1, 0, ""))
-
-    def _commit(self, operation: str, argument: Any, now_ms: int) -> Any:
-        if self.superseded:
-            raise SupersededError("a successor owns the journal")
-        answer = getattr(self, operation)(argument, now_ms)
-        self._journal.commit((operation, argument, now_ms))
-        return answer
-
-    def _append(
-        self, requests: Sequence[AppendRequest], now_ms: int
-    ) -> list[list[AppendResult] | None]:
-        self.model.retain(now_ms, self._retention_ms)
-        return [self.model.append(request) for request in requests]
-
-    def _take(self, request: TakeRequest, _now_ms: int) -> list[StoredTransaction]:
-        return self.model.take(request.shard, request.incarnation, request.partitions)
-
-    def _pause(self, act: Act, _now_ms: int) -> None:
-        self.model.pause(act)
-
-    def _restored(self, snapshot: Snapshot, _now_ms: int) -> None:
-        self.model.owners = dict(snapshot.owners)
-        self.model.transactions = dict(snapshot.transactions)
-        self.model.keys = dict(snapshot.keys)

@@ -30,6 +30,7 @@ class Journal:
         entries: committed batches, oldest first; the last ones may be unsynced.
         synced: how many entries survive a loss of power.
         owner: how often the journal was opened: an earlier owner must not write any more.
+        is_full: whether new work is refused; what has begun uses reserved space.
         at: called at every point of every commit; an exception from it is an error of the disk.
     """
 
@@ -40,6 +41,7 @@ class Journal:
         self.entries = list(self.beginning)
         self.synced = len(self.entries)
         self.owner = 0
+        self.is_full = False
         self.at: Callable[[Journal, Point], None] = _nothing
 
     def commit(self, entry: Any) -> None:

@@ -1,0 +1,195 @@
+"""The transaction log's tables in memory; they have no index for searches."""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.ids import oldest_id, partition_of
+from raytx.orchestrator.core.records import Act, Parked, Pause, Pauses, State, StoredTransaction
+from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
+from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
+from raytx.orchestrator.storage.tables import (
+    Columns,
+    LogChanges,
+    LogMemory,
+    LogTables,
+    OpenTransaction,
+    Owner,
+    ShardProgress,
+)
+
+# By value; faster than a call of the enum
+_STATES: Final = {state.value: state for state in State}
+
+
+class LogContents(Contents):
+    """The data of the log.
+
+    Attributes:
+        transactions: by id, in the order in which they began.
+        keys: the id of a transaction by the digest of its key.
+        acts: by number.
+        paused: by saga and service.
+        owners, shards, stores: rows as in `LogChanges`, by their first column.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.meta.update(last_record=0, watermark_ms=0, pauses_version=0)
+        self.transactions: dict[str, StoredTransaction] = {}
+        self.keys: dict[bytes, str] = {}
+        self.acts: dict[int, StoredAct] = {}
+        self.paused: dict[Columns, Pause] = {}
+        self.owners: dict[int, Columns] = {}
+        self.shards: dict[int, Columns] = {}
+        self.stores: dict[str, Columns] = {}
+        # By transaction; see `OpenTransaction`
+        self._last_sequences: dict[str, int] = {}
+        self._taken_sequences: dict[str, int] = {}
+
+    @property
+    def watermark_ms(self) -> int:
+        """The retention watermark, Unix ms."""
+        return int(self.meta["watermark_ms"])
+
+    def by_key(self, key: str) -> StoredTransaction | None:
+        """The transaction that an idempotency key is bound to; None where it is free."""
+        return self.transactions.get(self.keys.get(digest_of_key(key), ""))
+
+    def held(self) -> dict[str, StoredTransaction]:
+        """The transactions that are open or unsettled, by id."""
+        return {txn: one for txn, one in self.transactions.items() if _is_held(one)}
+
+    def expired(self, watermark_ms: int) -> list[str]:
+        """The transactions that may be deleted."""
+        end = oldest_id(watermark_ms)
+        return [
+            txn
+            for txn, one in self.transactions.items()
+            if txn < end and one.ended_ms < watermark_ms and not _is_held(one)
+        ]
+
+    def opened(self, txn: str) -> OpenTransaction:
+        """A transaction as the log's owner keeps it."""
+        stored = self.transactions[txn]
+        found = OpenTransaction(partition_of(txn), self._last_sequences[txn])
+        found.decided, found.recoveries = stored.decided, stored.recoveries
+        found.parked = {one.step: one for one in stored.parked}
+        found.resolved = {one.step: one for one in stored.resolved} or None
+        found.taken_sequence = self._taken_sequences.get(txn, 0)
+        return found
+
+    def forget(self, purged: tuple[list[str], list[int]]) -> None:
+        transactions, acts = purged
+        for txn in transactions:
+            self.keys.pop(digest_of_key(self.transactions.pop(txn).begun.key), None)
+            self._last_sequences.pop(txn)
+            self._taken_sequences.pop(txn, None)
+        for number in acts:
+            del self.acts[number]
+
+    def write(self, changes: LogChanges) -> None:
+        if changes.records:
+            self._write_records(changes)
+        for recoveries, taken_sequence, txn in changes.recovered:
+            self._update(txn, recoveries=recoveries)
+            self._taken_sequences[txn] = taken_sequence
+        for number, *_, data in changes.acts:
+            self.acts[number] = stored_act(number, data)
+        for saga, service, data in changes.paused:
+            self.paused[saga, service] = msgspec.msgpack.decode(data, type=Pause)
+        for key in changes.resumed:
+            self.paused.pop(key, None)
+        for row in changes.owners:
+            self.owners[row[0]] = row
+        for row in changes.shards:
+            self.shards[row[0]] = row
+        for row in changes.stores:
+            self.stores[row[0]] = row
+
+    def _write_records(self, changes: LogChanges) -> None:
+        records: dict[int, Any] = {}
+        for sequence, _, data, txn in changes.records:
+            records[sequence] = decode_record(bytes(data)).record
+            self._last_sequences[txn] = sequence
+        for txn, *_, sequence in changes.begun:
+            self.transactions[txn] = StoredTransaction(records[sequence], State.PREPARING)
+        for digest, _, txn in changes.keys:
+            self.keys[bytes(digest)] = txn
+        for state, sequence, *_, txn in changes.committed + changes.aborted:
+            self._update(txn, state=_STATES[state], decided=records[sequence])
+        if changes.parkings:
+            self._write_steps(changes, records)
+        for state, _, ended_ms, txn in changes.ended:
+            self._update(txn, state=_STATES[state], ended_ms=ended_ms, parked=[])
+
+    def _write_steps(self, changes: LogChanges, records: Mapping[int, Any]) -> None:
+        for txn, sequence in changes.parkings:
+            record = records[sequence]
+            if type(record) is not Act:
+                parks = type(record) is Parked and record.code
+                self._set_step(txn, "parked", record.step, [record] if parks else [])
+        for txn, step, sequence, _ in sorted(changes.resolutions, key=lambda row: row[2]):
+            self._set_step(txn, "resolved", step, [records[sequence]])
+        for txn, step in changes.settled:
+            self._set_step(txn, "resolved", step, [])
+
+    def _set_step(self, txn: str, field: str, step: str, records: list[Any]) -> None:
+        """Replace the record of a step in one of a transaction's lists."""
+        before = getattr(self.transactions.get(txn), field, ())
+        self._update(txn, **{field: [one for one in before if one.step != step] + records})
+
+    def _update(self, txn: str, **fields: Any) -> None:
+        if stored := self.transactions.get(txn):
+            self.transactions[txn] = replace(stored, **fields)
+
+
+class MemoryLogTables(MemoryTables[LogContents], LogTables):
+    """The log's journal, open for its owner."""
+
+    _CONTENTS = LogContents
+
+    def recover(self) -> LogMemory:
+        contents = self.contents
+        held = sorted(contents.held().items())
+        return LogMemory(
+            {txn: contents.opened(txn) for txn, one in held if not one.ended_ms},
+            {txn: contents.opened(txn) for txn, one in held if one.ended_ms},
+            {key: Owner(*row[1:]) for key, row in contents.owners.items()},
+            {key: ShardProgress(*row[1:]) for key, row in contents.shards.items()},
+            {key: row[1:] for key, row in contents.stores.items()},
+            Pauses(
+                self.meta("pauses_version"), [one for _, one in sorted(contents.paused.items())]
+            ),
+            max(contents.acts, default=0),
+        )
+
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
+        return {key: one.begun.transaction for key in keys if (one := self.contents.by_key(key))}
+
+    def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
+        known = self.contents.transactions
+        return [known[txn] for txn in transactions if txn in known]
+
+    def acts_of(self, transactions: Sequence[str]) -> list[Act]:
+        return [
+            one.act for one in self.contents.acts.values() if one.act.transaction in transactions
+        ]
+
+    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
+        expired = sorted(self.contents.expired(watermark_ms))[:limit]
+        older = list(self.contents.acts.values())[:-1]
+        self._purged = expired, [one.number for one in older if one.stored_ms < acts_before_ms]
+        return len(expired)
+
+
+def _is_held(transaction: StoredTransaction) -> bool:
+    if transaction.resolved and any(one.awaited for one in transaction.resolved):
+        return True
+    return not transaction.ended_ms

@@ -1,0 +1,116 @@
+"""A service's tables in memory."""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from raytx.orchestrator.core.ids import oldest_id
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
+from raytx.orchestrator.storage.tables import (
+    LEDGER_COLUMNS,
+    OPEN_STATES,
+    PURGED,
+    Columns,
+    ServiceChanges,
+    ServiceTables,
+)
+
+_STATE: Final = LEDGER_COLUMNS.split(", ").index("state")
+
+
+class ServiceContents(Contents):
+    """The data of a service.
+
+    Attributes:
+        ledger: rows as `LEDGER_COLUMNS`, by transaction and step.
+        state: (key, value, crc) by key.
+        epochs: the highest one seen of each partition.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ledger: dict[str, Mapping[str, Columns]] = {}
+        self.state: dict[str, Columns] = {}
+        self.epochs: dict[int, int] = {}
+
+    def rows(self, transaction: str | None = None) -> list[Columns]:
+        """All ledger rows, or those of one transaction, in id order."""
+        if transaction is not None:
+            return sorted(self.ledger.get(transaction, {}).values())
+        return sorted([row for steps in self.ledger.values() for row in steps.values()])
+
+    def forget(self, purged: Collection[tuple[str, str]]) -> None:
+        for txn, gone in purged:
+            steps = self.ledger.pop(txn, {})
+            if others := {step: row for step, row in steps.items() if step != gone}:
+                self.ledger[txn] = others
+        self.meta[PURGED] = 1
+
+    def write(self, changes: ServiceChanges) -> None:
+        for row in changes.new + changes.replaced:
+            # Binary values arrive as bytearrays
+            self._put((*row[:4], bytes(row[4]), bytes(row[5]), bytes(row[6]), *row[7:]))
+        for state, attempts, finished_ms, crc, txn, step in changes.finished:
+            if was := self.ledger.get(txn, {}).get(step):
+                self._put((*was[:3], state, *was[4:9], attempts, was[10], finished_ms, crc))
+        for key, value, crc in changes.values:
+            self.state[key] = key, bytes(value), crc
+        for (key,) in changes.deleted:
+            self.state.pop(key, None)
+        self.epochs.update(changes.epochs)
+
+    def _put(self, row: Columns) -> None:
+        self.ledger[row[0]] = {**self.ledger.get(row[0], {}), row[1]: row}
+
+
+class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
+    """A service's journal, open for its owner."""
+
+    _CONTENTS = ServiceContents
+
+    def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
+        rows = self.contents.rows
+        return [row for txn in transactions for row in rows(txn) if row[:2] not in self._purged]
+
+    def values(self, keys: Sequence[str]) -> list[Columns]:
+        state = self.contents.state
+        return [state[key] for key in keys if key in state]
+
+    def keys_from(self, start: str, limit: int) -> list[str]:
+        return sorted([key for key in self.contents.state if key >= start])[:limit]
+
+    def open_keys(self) -> list[tuple[str, str]]:
+        return [row[:2] for row in self.contents.rows() if row[_STATE] in OPEN_STATES]
+
+    def newest_transaction(self) -> str:
+        return max(self.contents.ledger, default="")
+
+    def epochs(self) -> dict[int, int]:
+        return dict(self.contents.epochs)
+
+    def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
+        end = oldest_id(watermark_ms)
+        self._purged = [
+            (txn, step)
+            for txn, steps in self.contents.ledger.items()
+            if txn < end and txn not in exempt
+            for step, row in steps.items()
+            if row[_STATE] not in OPEN_STATES
+        ]
+        return bool(self._purged)
+
+
+def ledger_history(journal: Journal) -> Iterator[Columns]:
+    """(txn, step, operation, state) of every row that was ever written, in the order of writing."""
+    operations = {}
+    for _, changes, _ in journal.entries:
+        if changes is not None:
+            for row in changes.new + changes.replaced:
+                operations[row[:2]] = row[2]
+                yield row[:4]
+            for state, _, _, _, txn, step in changes.finished:
+                yield txn, step, operations.get((txn, step), ""), state

@@ -1,0 +1,146 @@
+"""What the log's and the services' tables share in memory: each turn is an entry of a journal."""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, Generic, NamedTuple, Self, TypeVar
+
+from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.tables import LogChanges, ServiceChanges, SupersededError, Tables
+
+_BEGINNINGS_MAX = 64
+# The contents of first entries by their identity, since thousands of simulated journals share them
+_beginnings: dict[int, tuple[tuple[Turn, ...], Contents]] = {}
+
+
+class Turn(NamedTuple):
+    """An entry of a journal.
+
+    Attributes:
+        purged: what the turn deletes first, for `Contents.forget`.
+        changes: what it writes, for `Contents.write`.
+        opened_in: the run of a new owner, whose first turn has nothing else.
+    """
+
+    purged: Any = None
+    changes: Any = None
+    opened_in: str | None = None
+
+
+class Contents(ABC):
+    """What the turns of a journal add up to.
+
+    Every attribute is a dictionary whose values never change, so that copies can share them.
+    """
+
+    def __init__(self) -> None:
+        self.meta: dict[str, Any] = {}
+
+    @classmethod
+    def of(cls, journal: Journal) -> Self:
+        """Read a journal, with or without an owner."""
+        contents, beginning = cls(), journal.beginning
+        if beginning:
+            for name, table in vars(cls._of_beginning(beginning)).items():
+                setattr(contents, name, table.copy())
+        for turn in journal.entries[len(beginning) :]:
+            contents.apply(turn)
+        return contents
+
+    def apply(self, turn: Turn) -> None:
+        """Add one more turn."""
+        purged, changes, run = turn
+        if purged:
+            self.forget(purged)
+        if changes is not None:
+            self.write(changes)
+            self.meta.update(changes.meta)
+        elif run is not None:
+            restarts = self.meta["restarts"] + 1 if self.meta.get("run") == run else 0
+            self.meta.update(run=run, restarts=restarts)
+
+    @abstractmethod
+    def forget(self, purged: Any) -> None:
+        """Delete what a turn has purged."""
+
+    @abstractmethod
+    def write(self, changes: Any) -> None:
+        """Apply the changes of a turn, but for its named values."""
+
+    @classmethod
+    def _of_beginning(cls, turns: tuple[Turn, ...]) -> Contents:
+        if id(turns) not in _beginnings:
+            if len(_beginnings) >= _BEGINNINGS_MAX:
+                _beginnings.clear()
+            contents = cls()
+            for turn in turns:
+                contents.apply(turn)
+            _beginnings[id(turns)] = turns, contents
+        return _beginnings[id(turns)][1]
+
+
+C = TypeVar("C", bound=Contents)
+
+
+class MemoryTables(Tables, Generic[C]):
+    """A journal, open for its owner; an earlier owner cannot write any more.
+
+    Args:
+        journal: what is durable.
+        run: the deployment's run.
+
+    Attributes:
+        contents: as of this owner's last commit.
+    """
+
+    _CONTENTS: type[C]
+
+    def __init__(self, journal: Journal, run: str = "") -> None:
+        self.name = self.uuid = journal.name
+        self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
+        self.contents = self._CONTENTS.of(journal)
+        self._journal = journal
+        self._purged: Any = ()
+        self._changes: LogChanges | ServiceChanges | None = None
+        self.epoch = journal.owner = journal.owner + 1
+        # Syncs what an earlier owner has written, before anything is answered from it
+        opening = Turn(opened_in=run)
+        journal.commit(opening)
+        self.contents.apply(opening)
+        self.restarts = self.contents.meta["restarts"]
+
+    def begin(self) -> None:
+        self.confirm()
+
+    def write(self, changes: LogChanges | ServiceChanges) -> None:
+        self._changes = changes
+
+    def commit(self) -> None:
+        self.confirm()
+        turn = Turn(self._purged, self._changes)
+        self._journal.commit(turn)
+        self.contents.apply(turn)
+        self.rollback()
+
+    def rollback(self) -> None:
+        self._purged, self._changes = (), None
+
+    def confirm(self) -> None:
+        if self._journal.owner != self.epoch:
+            raise SupersededError(f"{self.name}: a successor owns the journal")
+
+    def meta(self, name: str, default: Any = None) -> Any:
+        return self.contents.meta.get(name, default)
+
+    def damaged(self, reason: str) -> DefiniteError:
+        return DefiniteError(ErrorCode.STORE_REFUSED, f"the journal of {self.name}: {reason}")
+
+    def close(self) -> None:
+        self.rollback()
+
+    def has_room(self, now_ms: int) -> bool:  # noqa: ARG002 - the port
+        return not self._journal.is_full

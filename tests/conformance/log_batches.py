@@ -1,0 +1,323 @@
+"""Random batches for the real log on one engine; each answer is compared with the model's."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import ExitStack, closing, suppress
+from random import Random
+from unittest.mock import patch
+
+from conformance.engines import DAY_MS, HOUR_MS, RUN, START_MS, TEXTS, check_successor, same
+from conformance.log_model import LogModel
+from raytx.orchestrator.core.ids import make_id, partition_of
+from raytx.orchestrator.core.messages import ActKind
+from raytx.orchestrator.core.records import (
+    Act,
+    AppendRequest,
+    Begun,
+    CancelledKey,
+    Decided,
+    Decision,
+    Ended,
+    EpochRecord,
+    Parked,
+    Record,
+    Resolved,
+    TakeRequest,
+)
+from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.store import LogStore
+
+PARTITIONS = (3, 255)
+STEPS = ("pay", "ship", "tell\0")
+SAGAS = ("order", "Rückgabe")
+CODES = ("E_X", "E_\0\1")
+ACTIONS = {"append": 30, "fail": 2, "take": 5, "pause": 2, "register": 1, "reopen": 3, "purge": 3}
+DAYS = 4
+PURGE_LIMIT = 5
+
+
+def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> LogBatches:
+    """Run so many actions on each of several days; without purges, every engine gets the same."""
+    batches = LogBatches(engine, Random(seed), 6 * HOUR_MS if purges else 100 * DAY_MS)
+    try:
+        batches.take(list(PARTITIONS))
+        for _ in range(DAYS):
+            for action in batches.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):
+                getattr(batches, action)()
+            batches.next_day()
+        batches.append()
+        batches.reopen()
+        batches.check_contents()
+    finally:
+        batches.store.close()
+    return batches
+
+
+class LogBatches:
+    """Shards take partitions, append, repeat and send late; the log fails, restarts and purges.
+
+    Attributes:
+        seen: how often each result and event occurred.
+    """
+
+    def __init__(self, engine, rng: Random, retention_ms: int) -> None:
+        self.engine, self.rng, self.retention_ms = engine, rng, retention_ms
+        self.model = LogModel()
+        self.model.now_ms = START_MS
+        self.records = Records(rng, self.model)
+        self.seen: Counter[str] = Counter()
+        self.store = self._open()
+        self._sent: list[AppendRequest] = []
+        self._takes: Counter[int] = Counter()
+        self._sequence = self._registered = 0
+
+    def take(self, partitions: list[int] | None = None) -> None:
+        rng, model = self.rng, self.model
+        shard, partitions = (
+            rng.randrange(2),
+            partitions or rng.sample(PARTITIONS, rng.randint(1, 2)),
+        )
+        self._takes[shard] += not self._takes[shard] or rng.random() < 0.7
+        incarnation = f"{shard}-{self._takes[shard]}"
+        reply = self.store.take(
+            TakeRequest(1, shard, incarnation, partitions, 1, RUN), model.now_ms
+        )
+        self._follow_watermark()
+        same("taken", reply.open, model.take(shard, incarnation, partitions))
+        same("epochs", reply.epochs, [model.owners[one][1] for one in partitions])
+        same("restarts", reply.restarts, self._takes[shard] - 1)
+        same("pauses", reply.pauses, model.pauses)
+        same("exempt", reply.exempt, model.exempt())
+
+    def append(self, requests: list[AppendRequest] | None = None) -> None:
+        model, requests = self.model, requests or self._requests()
+        model.now_ms += 700
+        replies = self.store.append(requests, model.now_ms)
+        self._follow_watermark()
+        for request, reply in zip(requests, replies, strict=True):
+            same("results", None if reply.dropped else reply.results, model.append(request))
+            self.seen.update([one.status.name for one in reply.results] or ["dropped"])
+        same("exempt", replies[-1].exempt, model.exempt())
+        same("open", self.store.open_count, sum(not e.ended for e in model.transactions.values()))
+        self._sent = (self._sent + requests)[-6:]
+
+    def fail(self) -> None:
+        """A turn that is written but not committed leaves nothing, so that it can be repeated."""
+        requests, tables = self._requests(), self.store.tables
+        with (
+            patch.object(tables, "commit", side_effect=StoreFullError),
+            patch.object(tables, "make_room", return_value=False),
+            suppress(StoreFullError),
+        ):
+            self.store.append(requests, self.model.now_ms)
+        self.append(self.rng.choice([requests, None]))
+
+    def pause(self) -> None:
+        rng, model, before = self.rng, self.model, self.model.pauses
+        kind, what = (
+            rng.choice([ActKind.PAUSE, ActKind.RESUME]),
+            rng.choice([(SAGAS[1], ""), ("", "pay")]),
+        )
+        act = Act("", kind, "who", rng.choice(TEXTS), model.now_ms, "", *what)
+        model.pause(act)
+        same("changed", self.store.pause(act, model.now_ms), model.pauses is not before)
+        same("pauses", self.store.pauses, model.pauses)
+
+    def register(self) -> None:
+        if self._registered:
+            assert "older copy" in self.store.register_store("pay", "id", self._registered - 1)
+            assert "another one" in self.store.register_store("pay", "other", self._registered)
+        self._registered += 1 << 32
+        same("refusal", self.store.register_store("pay", "id", self._registered), "")
+
+    def reopen(self) -> None:
+        """A successor has all that was answered; its predecessor can store nothing."""
+        with ExitStack() as life:
+            old = life.enter_context(closing(self.store))
+            if not self.engine.has_zombies:
+                life.close()
+            self.store = self._open()
+            check_successor(self.store.tables, old.tables)
+            same("watermark", self.store.watermark_ms, self.model.watermark_ms)
+            same("pauses", self.store.pauses, self.model.pauses)
+            self.append(self._sent[-1:] + self._requests())
+            late = self._sent[-1:] + self._requests()
+            if self.engine.has_zombies:
+                with suppress(SupersededError):
+                    old.append(late, self.model.now_ms)
+                    raise AssertionError("a predecessor has answered")
+
+    def purge(self) -> None:
+        """Only what has expired goes, and it does go."""
+        model, due_ms = self.model, self.model.watermark_ms - self.engine.purge_lag_ms
+        while self.store.purge(model.now_ms, PURGE_LIMIT) == PURGE_LIMIT:
+            pass
+        self._follow_watermark()
+        kept = {one.begun.transaction for one in self.store.tables.stored(list(model.transactions))}
+        gone = model.transactions.keys() - kept
+        same("purged too early", gone - model.expired(model.watermark_ms), set())
+        same("not purged", kept & model.expired(due_ms), set())
+        for txn in gone:
+            model.forget(txn)
+        if gone:
+            self.seen["purged"] += len(gone)
+            self.check_contents()
+
+    def next_day(self) -> None:
+        """End or park what holds the watermark back, and let about a day pass."""
+        self.append([self._request(home, self.records.closing(home)) for home in PARTITIONS])
+        self.model.now_ms += DAY_MS + self.rng.choice([-30_000, 8 * HOUR_MS])
+        self.append()
+        self.purge()
+
+    def check_contents(self) -> None:
+        model, tables = self.model, self.store.tables
+        expected = [model.stored(txn) for txn in sorted(model.transactions)]
+        same("stored", sorted(tables.stored(self.records.ids), key=id_of), expected)
+        same("keys", tables.bound_to(self.records.keys), model.keys)
+        same("acts", Counter(tables.acts_of(["", *self.records.ids])), Counter(model.acts))
+        if reader := self.engine.read_log():
+            with closing(reader):
+                _check_reader(reader, expected)
+                same("acts", [one.act for one in reader.acts(limit=-1)], model.acts[::-1])
+
+    def _open(self) -> LogStore:
+        return LogStore(
+            self.engine.open_log(), RUN, self.retention_ms, clock=lambda: self.model.now_ms
+        )
+
+    def _follow_watermark(self) -> None:
+        model, found = self.model, self.store.watermark_ms
+        highest = model.highest_watermark_ms(self.retention_ms)
+        assert model.watermark_ms <= found <= highest, "the watermark falls, or rises too far"
+        model.watermark_ms = found
+
+    def _requests(self) -> list[AppendRequest]:
+        rng = self.rng
+        requests = [
+            self._request(home, self.records.some(home), stale=rng.random() < 0.1)
+            for home in rng.choices(PARTITIONS, k=rng.randint(1, 3))
+        ]
+        if rng.random() < 0.3:
+            requests.insert(rng.randint(0, len(requests)), rng.choice(self._sent + requests))
+        return requests
+
+    def _request(self, home: int, records: list[Record], *, stale: bool = False) -> AppendRequest:
+        shard, epoch, incarnation = self.model.owners[home]
+        self._sequence += 1
+        items = [EpochRecord(epoch - stale, record) for record in records]
+        return AppendRequest(1, shard, incarnation, self._sequence, items)
+
+
+class Records:
+    """Draws records: mostly such as a shard might send, and often several of one transaction."""
+
+    def __init__(self, rng: Random, model: LogModel) -> None:
+        self._rng, self._model = rng, model
+        self.ids: list[str] = []
+        self.keys = list(TEXTS)
+
+    def some(self, home: int) -> list[Record]:
+        rng, known = self._rng, self._model.transactions
+        mine = [txn for txn in known if partition_of(txn) == home]
+        held = [txn for txn in mine if not known[txn].ended or known[txn].resolved]
+        if not held or rng.random() < 0.4:
+            first = self._first(home, self._key())
+            records, txn, key = [first], first.transaction, first.key
+        else:
+            records, txn = [], rng.choice(rng.choice([held[-3:], held, mine, self.ids]))
+            key = known[txn].begun.key if txn in known else self._key()
+        way = self._way(txn)
+        if rng.random() < 0.5:
+            records += [one for one in way[: rng.randint(0, len(way))] if rng.random() < 0.8]
+        else:
+            records += rng.choices(way + records, k=rng.randint(1, 8))
+        if rng.random() < 0.5:
+            # Its answer shows the transaction in the middle of the batch
+            records.insert(rng.randint(len(records) // 2, len(records)), self._first(home, key))
+        return records
+
+    def closing(self, home: int) -> list[Record]:
+        now_ms, records = self._model.now_ms, []
+        for txn, entry in self._model.transactions.items():
+            if partition_of(txn) == home and not entry.ended:
+                ending = [self._decided(txn), Ended(txn, now_ms)]
+                records += (
+                    ending if self._rng.random() < 0.8 else [Parked(txn, "", "E_X", "", now_ms)]
+                )
+        return records
+
+    def _first(self, home: int, key: str) -> Begun | CancelledKey:
+        rng, at_ms = self._rng, self._time_ms()
+        txn = make_id(
+            at_ms, home, self._model.owners[home][1] - (rng.random() < 0.1), len(self.ids)
+        )
+        self.ids.append(txn)
+        if rng.random() < 0.15:
+            return CancelledKey(txn, key, at_ms)
+        mark, saga, data = (
+            rng.choice([b"", b"x" * 16, b"\0" * 16]),
+            rng.choice(SAGAS),
+            rng.randbytes(9),
+        )
+        return Begun(txn, key, mark, saga, 1, data, at_ms, at_ms + 9, 9, rng.choice(["", *TEXTS]))
+
+    def _way(self, txn: str) -> list[Record]:
+        """The longest way of a transaction, which records in random order seldom take."""
+        rng, at_ms, decided = self._rng, self._time_ms(), self._decided(txn)
+        steps, text = rng.choices(STEPS, k=2), rng.choice(TEXTS)
+        return [
+            decided,
+            *(Parked(txn, step, rng.choice(CODES), text, at_ms, step) for step in steps),
+            Act(txn, rng.choice([ActKind.RETRY, ActKind.CANCEL]), "who", "\0", START_MS),
+            *(
+                Resolved(txn, step, decided.decision, "who", text, at_ms, step != STEPS[-1])
+                for step in steps
+            ),
+            Ended(txn, at_ms),
+            *(Parked(txn, step, "", "", at_ms) for step in steps),
+        ]
+
+    def _decided(self, txn: str) -> Decided:
+        rng, at_ms = self._rng, self._time_ms()
+        if rng.random() < 0.5:
+            return Decided(txn, Decision.COMMIT, at_ms, attempts=2)
+        why = [rng.choice(one) for one in (CODES, TEXTS, STEPS, STEPS)]
+        return Decided(txn, Decision.ABORT, at_ms, *why, 3)
+
+    def _key(self) -> str:
+        if self._rng.random() < 0.3:
+            return self._rng.choice(self.keys)
+        self.keys.append(f"{len(self.keys)}{self._rng.choice(TEXTS)}")
+        return self.keys[-1]
+
+    def _time_ms(self) -> int:
+        """By a shard's clock, which may be days off."""
+        return self._model.now_ms + self._rng.choices([0, -2 * DAY_MS, DAY_MS], [30, 1, 1])[0]
+
+
+def id_of(stored) -> str:
+    return stored.begun.transaction
+
+
+def _check_reader(reader, expected: list) -> None:
+    """The log is whole, and its indexes find what is left after a purge."""
+    same("problems", reader.verify(), [])
+    same(
+        "summaries",
+        [(one.transaction, one.key, one.state, one.parked) for one in reader.iterate()],
+        [(id_of(one), one.begun.key, one.state.name.lower(), bool(one.parked)) for one in expected],
+    )
+    same(
+        "resolved",
+        reader.resolved(),
+        {id_of(one): one.resolved for one in expected if one.resolved},
+    )
+    found = reader.find(TransactionQuery(saga=SAGAS[1], limit=10_000))
+    same(
+        "found",
+        [one.transaction for one in reversed(found)],
+        [id_of(one) for one in expected if one.begun.saga == SAGAS[1]],
+    )

@@ -1,0 +1,185 @@
+"""Every engine keeps the promises of the port; CONFORMANCE_SEEDS=100 makes a long run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing
+
+import pytest
+from loguru import logger
+
+from conformance.engines import (
+    DAY_MS,
+    START_MS,
+    TEXTS,
+    MemoryEngine,
+    PostgresEngine,
+    SqliteEngine,
+    same,
+)
+from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
+from conformance.service_batches import run_service
+from raytx.actors.runtime.ledger import RowState
+from raytx.orchestrator.core.records import AppendStatus
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
+from seeded.patching import Edit
+
+SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))
+RUNS = [
+    (name, seed)
+    for name, share in (("memory", 4), ("sqlite", 3), ("postgres", 1))
+    for seed in range(share * SEEDS)
+]
+
+
+@pytest.fixture
+def engine(request):
+    """Makes an engine by its name."""
+
+    def make(name: str):
+        if name == "postgres":
+            return PostgresEngine(request.getfixturevalue("postgres").url)
+        return stack.enter_context(closing(SqliteEngine() if name == "sqlite" else MemoryEngine()))
+
+    with ExitStack() as stack:
+        # The shelf's handlers fail on purpose
+        logger.disable("raytx.orchestrator.telemetry.event_log")
+        stack.callback(logger.enable, "raytx.orchestrator.telemetry.event_log")
+        yield make
+
+
+@pytest.mark.parametrize(("name", "seed"), RUNS)
+def test_the_log_answers_like_its_model(engine, name, seed) -> None:
+    seen = run_log(engine(name), seed).seen
+    assert seen.keys() == {*AppendStatus.__members__, "dropped", "purged"} - {"FULL"}
+
+
+@pytest.mark.parametrize(("name", "seed"), RUNS)
+def test_a_service_reads_what_it_has_committed(engine, name, seed) -> None:
+    assert run_service(engine(name), seed).seen.keys() == {*RowState.__members__, "purged"}
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_the_readers_of_the_log_agree(engine, seed) -> None:
+    found = []
+    for one in map(engine, ("postgres", "sqlite")):
+        batches = run_log(one, seed, actions=10, purges=False)
+        with closing(one.read_log()) as reader:
+            found.append(answers(reader, log_calls(batches)))
+            found[-1] += [reader.watermark_ms, reader.last_record]
+    same("answers", *found)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("name", ["memory", "postgres"])
+def test_replies_and_readers_of_a_service_agree(engine, name, seed) -> None:
+    found = []
+    for one in map(engine, (name, "sqlite")):
+        batches = run_service(one, seed, actions=8, purges=False)
+        calls = {"rows": [(), *zip(batches.ids)]}
+        calls |= {
+            method: [()] for method in ("states", "audit", "held", "state", "epochs", "purged")
+        }
+        with closing(one.read_service()) as reader:
+            found.append((batches.replies, answers(reader, calls)))
+    (replies, read), (expected_replies, expected) = found
+    same("replies", replies, expected_replies)
+    # The reader of a journal has only the methods that the simulator needs
+    methods = {answer[0] for answer in read}
+    same("answers", read, [answer for answer in expected if answer[0] in methods])
+
+
+LOG, SERVICE = "memory.log_tables:LogContents", "memory.service_tables:ServiceContents"
+PURGE = "memory.service_tables:MemoryServiceTables.purge"
+BROKEN = [
+    (run_log, f"{LOG}.write", "in changes.shards", "in ()"),
+    (run_log, f"{LOG}.write", "in changes.recovered", "in ()"),
+    (run_log, f"{LOG}._write_steps", "in changes.settled", "in ()"),
+    (run_log, f"{LOG}.expired", "not _is_held(one)", "one.ended_ms"),
+    (run_log, f"{LOG}.expired", "one.ended_ms < watermark_ms", "True"),
+    (run_log, f"{LOG}.expired", "txn < end", "False"),
+    (run_log, "memory.tables:MemoryTables.confirm", "!= self.epoch", "< 0"),
+    (run_log, "sqlite.log_tables:SqliteLogTables._forget_buckets", "if not", "if one or not"),
+    (run_service, f"{SERVICE}.write", "in changes.deleted", "in ()"),
+    (run_service, f"{SERVICE}.write", "changes.epochs", "()"),
+    (run_service, f"{SERVICE}.write", "+ changes.replaced", ""),
+    (run_service, PURGE, "not in OPEN_STATES", "not in ()"),
+    (run_service, PURGE, "not in exempt", "not in ()"),
+    (run_service, PURGE, "txn < end", "False"),
+    (run_service, "memory.tables:MemoryTables.confirm", "!= self.epoch", "< 0"),
+    (run_service, "memory.tables:MemoryTables.rollback", "(), None", "self._purged, None"),
+    (run_service, "postgres.connection:_TextLoader.load", r'"\1" in text', "False"),
+]
+
+
+@pytest.mark.parametrize(("run", "where", "old", "new"), BROKEN)
+def test_a_broken_engine_is_found(engine, run, where, old, new) -> None:
+    broken = engine(where.partition(".")[0])
+    with (
+        Edit(f"raytx.orchestrator.storage.{where}", old, new).applied(),
+        pytest.raises(AssertionError),
+    ):
+        run(broken, 0)
+
+
+def answers(reader, calls: Mapping[str, list[tuple]]) -> list:
+    """Call every public method of a reader: one that is new has to get its calls."""
+    methods = sorted({name for name in vars(type(reader)) if name[0] != "_"} - {"close"})
+    return [(name, one, answer(reader, name, one)) for name in methods for one in calls[name]]
+
+
+def answer(reader, method: str, arguments: tuple) -> object:
+    try:
+        found = getattr(reader, method)(*arguments)
+    except DefiniteError as error:
+        return error.code, error.message
+    if method == "state":
+        return len(found), list(found.items()), [found.get(key) for key in ("no", *found)]
+    if method == "load":
+        return sorted(found, key=id_of)
+    return list(found) if isinstance(found, Iterator) else found
+
+
+def log_calls(batches) -> dict[str, list[tuple]]:
+    """The arguments to try, by method of `LogReader`."""
+    rng, model = batches.rng, batches.model
+    ids, keys = (
+        [*rng.sample(list(model.transactions), 8), "0" * 32],
+        [*list(model.keys)[:5], *TEXTS],
+    )
+    texts = [*keys, *ids[-2:], ids[0][:6], ids[0].upper(), "", "\ud800"]
+    times = [START_MS + day * DAY_MS for day in range(4)]
+    choices = {
+        "state": [*STATES, "open"],
+        "saga": SAGAS,
+        "code": CODES,
+        "service": STEPS,
+        "parked": [True, False],
+        "business_key": TEXTS,
+        "key": keys,
+        "since_ms": times,
+        "until_ms": times,
+        "after": ids,
+        "limit": [1, 3],
+    }
+    fields = [*zip(choices), *(rng.sample(list(choices), 2) for _ in range(30))]
+    queries = [
+        TransactionQuery(**{one: rng.choice(choices[one]) for one in some}) for some in fields
+    ]
+    plain = "iterate pauses resolved records renew epochs verify counts open_count"
+    return {name: [()] for name in plain.split()} | {
+        "find": [*zip(queries)],
+        "lookup": [(rng.choice(ids), query) for query in [None, *queries]],
+        "named": [*zip(texts)],
+        "identify": [*zip(texts)],
+        "names": [("saga",), ("code",), ("service",)],
+        "stored": [*zip(ids)],
+        "history": [*zip(ids)],
+        "by_key": [*zip(keys)],
+        "load": [(keys, ids), ([], [])],
+        "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],
+        "records_after": [(50,), (1 << 40,)],
+        "backlog": [*zip(times), (model.now_ms + DAY_MS,)],
+    }
