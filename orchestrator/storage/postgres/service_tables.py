@@ -62,6 +62,11 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
             if expired(self._days, self._watermark_ms):
                 self._maintain(self._drop_expired)
 
+    def rollback(self) -> None:
+        # The turn's watermark is not durable
+        self._watermark_ms = 0
+        super().rollback()
+
     def _days_of(self, changes: ServiceChanges) -> set[int]:
         return days_of(row[0] for row in changes.new)
 
