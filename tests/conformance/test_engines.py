@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing
+from inspect import getmembers
 
 import pytest
 from loguru import logger
@@ -24,6 +25,7 @@ from raytx.actors.runtime.ledger import RowState
 from raytx.orchestrator.core.records import AppendStatus
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
+from raytx.orchestrator.transaction_log.reader import Position
 from seeded.patching import Edit
 
 SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))
@@ -68,7 +70,7 @@ def test_the_readers_of_the_log_agree(engine, seed) -> None:
         batches = run_log(one, seed, actions=10, purges=False)
         with closing(one.read_log()) as reader:
             found.append(answers(reader, log_calls(batches)))
-            found[-1] += [reader.watermark_ms, reader.last_record]
+            found[-1] += [reader.watermark_ms, reader.last_record, reader.end]
     same("answers", *found)
 
 
@@ -126,7 +128,9 @@ def test_a_broken_engine_is_found(engine, run, where, old, new) -> None:
 
 def answers(reader, calls: Mapping[str, list[tuple]]) -> list:
     """Call every public method of a reader: one that is new has to get its calls."""
-    methods = sorted({name for name in vars(type(reader)) if name[0] != "_"} - {"close"})
+    methods = sorted(
+        {name for name, _ in getmembers(type(reader), callable) if name[0] != "_"} - {"close"}
+    )
     return [(name, one, answer(reader, name, one)) for name in methods for one in calls[name]]
 
 
@@ -180,6 +184,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "by_key": [*zip(keys)],
         "load": [(keys, ids), ([], [])],
         "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],
+        "resume": [(Position(0, 50),), (Position(0, 1 << 40),)],
         "records_after": [(50,), (1 << 40,)],
         "backlog": [*zip(times), (model.now_ms + DAY_MS,)],
     }

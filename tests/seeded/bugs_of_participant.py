@@ -410,7 +410,7 @@ RETENTION: Final = (
             Edit(
                 f"{_STORE}.retain",
                 "retention.exempt)",
-                'retention.exempt)'
+                "retention.exempt)"
                 '.joined(int(self.tables.newest_transaction()[:12] or "0", 16), ())',
             ),
         ),

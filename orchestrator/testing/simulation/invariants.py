@@ -45,7 +45,9 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         histories = {name: list(cluster.stores.history_of(name)) for name in cluster.app.by_service}
         yield from _transitions(cluster, histories)
         yield from _atomicity(cluster, log, readers)
-        yield from _purged(cluster, log, histories)
+        # Only journals still show the rows that were purged
+        if cluster.stores.log_journal is not None:
+            yield from _purged(cluster, log, histories)
         yield from _services(
             {name: reader for name, reader in readers.items() if name in cluster.worked}
         )

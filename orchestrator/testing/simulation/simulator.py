@@ -184,6 +184,8 @@ def _opened(initial: InitialState) -> InitialState:
     app = initial.app
     # Leaves the watermark unset: once set, it would rise too slowly for a schedule's retention
     cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
+    # A run of its own, since the processes of every schedule have the same names as these
+    cluster.run = "opening"
     cluster.start_all()
     cluster.run_until(20)
     for number, (name, data) in enumerate(app.opening):
