@@ -43,8 +43,9 @@ class SimulatedLog(SimulatedProcess):
             self.after(300, self.boot)
             return
         cluster, tables = self.cluster, self.cluster.stores.open_log()
+        # A jump of the clock counts as time that has passed, so that more expires in a schedule.
         self._log = LogStore(
-            tables, cluster.run, cluster.options.retention_ms, clock=lambda: cluster.now_ms
+            tables, cluster.run, cluster.options.retention_ms, clock=lambda: cluster.wall_ms
         )
         cluster.log_epoch = tables.epoch
         self._read_contents()
