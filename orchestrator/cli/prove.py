@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 import sys
 import time
+from importlib.util import find_spec
 from typing import Annotated
 
 import typer
 from rich.console import Console
 
+from raytx.orchestrator.cli.backup import interrupted_by_sigterm
 from raytx.orchestrator.cli.options import Json
 from raytx.orchestrator.cli.output import EXIT_BAD, report_errors
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
 
 PARTS = ("contract", "sweep", "simulator")
 # How often the progress is printed where stderr is no terminal, in seconds.
@@ -43,8 +46,14 @@ def prove(
         str, typer.Option(metavar="PART,...", help="Run only these: contract, sweep, simulator.")
     ] = ",".join(PARTS),
     disk: Annotated[
-        bool, typer.Option("--disk", help="Run the schedules on the real stores, with disk faults.")
+        bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
     ] = False,
+    postgres: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL", help="Run sweep and schedules in a scratch schema of this database."
+        ),
+    ] = None,
     workers: Annotated[
         int, typer.Option(min=1, max=64, help="Processes that run schedules in parallel.")
     ] = 1,
@@ -62,9 +71,18 @@ def prove(
     from raytx.orchestrator.testing.simulation.simulator import Explored  # noqa: PLC0415
 
     err = Console(emoji=False, stderr=True)
-    with report_errors(as_json=as_json):
+    with report_errors(as_json=as_json), interrupted_by_sigterm():
         plan = Plan(
-            target, app, seeds, first_seed, minutes, _pairs(pairs), _parts(only), workers, disk
+            target,
+            app,
+            seeds,
+            first_seed,
+            minutes,
+            _pairs(pairs),
+            _parts(only),
+            workers,
+            disk,
+            _database(postgres, on_disk=disk),
         )
         err.print(
             f"{target}: {', '.join(plan.parts)}; "
@@ -91,6 +109,22 @@ def prove(
     else:
         Console(emoji=False, file=sys.stdout, soft_wrap=True).print(render(plan, results))
     raise typer.Exit(0 if results.ok else EXIT_BAD)
+
+
+def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:
+    if text is None:
+        return None
+    if on_disk:
+        problem = "--disk runs on SQLite: give only one of the two"
+    elif not is_url(text):
+        problem = "it is not a URL: write postgresql://USER@HOST:PORT/DATABASE"
+    elif has_password(text):
+        problem = "other users can read a password on a command line: use PGPASSWORD or ~/.pgpass"
+    elif find_spec("psycopg") is None:
+        problem = "it needs psycopg: install raytx with its extra `postgres`"
+    else:
+        return find_url(text)
+    raise DefiniteError(ErrorCode.CONFIG, f"--postgres: {problem}")
 
 
 def _pairs(text: str) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any
 
 from rich.console import Group, RenderableType
@@ -125,6 +126,8 @@ def _violations(plan: Plan, done: Results) -> list[str]:
             f"{f'--app {plan.app} ' if plan.app else ''}--only simulator "
             f"--first-seed {run.seed} --seeds 1{' --disk' if plan.on_disk else ''}"
         )
+        if plan.postgres:
+            replay += f" --postgres {shlex.quote(plan.postgres.text)}"
         violations.append(
             f"{name}, seed {run.seed}: {run.options}\n"
             f"with the faults {run.fired}\n{tell(run.trace)}\n"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, field
-from functools import cache
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from importlib import import_module
-from itertools import chain
+from itertools import chain, islice
 from multiprocessing import get_context
 from typing import Any
 
@@ -16,6 +16,7 @@ from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.testing.contract.report import ContractReport
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport, sweep
@@ -24,8 +25,8 @@ from raytx.orchestrator.testing.simulation.simulator import Explored, Simulator,
 from raytx.orchestrator.testing.simulation.workload import Workload
 from raytx.orchestrator.user_code import describe_failure, failed_in_app
 
-# How many schedules a process runs at a time.
 CHUNK = 1_000
+POSTGRES_CHUNK = 50
 Progress = Callable[[str, Explored], None]
 
 
@@ -44,6 +45,7 @@ class Plan:
         workers: processes that run schedules.
         on_disk: whether schedules use the real databases on simulated disks: slower, but with more
             kinds of disk faults.
+        postgres: a database in which sweep and schedules run, in scratch schemas.
     """
 
     target: str
@@ -55,6 +57,12 @@ class Plan:
     parts: tuple[str, ...] = ("contract", "sweep", "simulator")
     workers: int = 1
     on_disk: bool = False
+    postgres: DatabaseUrl | None = None
+
+    @property
+    def chunk(self) -> int:
+        """How many schedules a process runs at a time."""
+        return POSTGRES_CHUNK if self.postgres else CHUNK
 
 
 @dataclass(slots=True)
@@ -148,8 +156,8 @@ def _run_all(plan: Plan, progress: Progress) -> Results:
     if "sweep" in plan.parts:
         began_s = time.monotonic()
         for name in names:
-            workload = Workload(app, name)
-            results.sweeps[name] = sweep(workload, Simulator(workload).books, pairs_max=plan.pairs)
+            with _simulator(replace(plan, on_disk=False), path, name) as one:
+                results.sweeps[name] = sweep(one.workload, one.books, pairs_max=plan.pairs)
         results.elapsed_s["sweep"] = time.monotonic() - began_s
     if "simulator" in plan.parts and results.ok:
         began_s = time.monotonic()
@@ -158,8 +166,8 @@ def _run_all(plan: Plan, progress: Progress) -> Results:
             results.explored.setdefault(name, Explored()).add(found)
             progress(name, results.explored[name])
             if found.violation is not None:
-                simulator = Simulator(Workload(app, name), on_disk=plan.on_disk)
-                results.shrunk = (name, simulator.shrink(found.violation))
+                with _simulator(plan, path, name) as simulator:
+                    results.shrunk = (name, simulator.shrink(found.violation))
                 break
         results.elapsed_s["simulator"] = time.monotonic() - began_s
     return results
@@ -173,11 +181,11 @@ def _explore_in_chunks(
         yield from _explore_for_a_time(plan, path, names, until_s)
         return
     starts = range(
-        plan.first_seed, plan.first_seed + (plan.seeds if until_s is None else 1 << 60), CHUNK
+        plan.first_seed, plan.first_seed + (plan.seeds if until_s is None else 1 << 60), plan.chunk
     )
     last = None if until_s is not None else plan.first_seed + plan.seeds
     jobs = (
-        (path, name, start, CHUNK if last is None else min(CHUNK, last - start), plan.on_disk)
+        (path, name, start, plan.chunk if last is None else min(plan.chunk, last - start), plan)
         for start in starts
         for name in names
     )
@@ -187,8 +195,7 @@ def _explore_in_chunks(
         return
     with ProcessPoolExecutor(plan.workers, mp_context=get_context("spawn")) as pool:
         waiting = [
-            (job[1], pool.submit(explore_seeds, *job))
-            for job in (next(jobs) for _ in range(2 * plan.workers))
+            (job[1], pool.submit(explore_seeds, *job)) for job in islice(jobs, 2 * plan.workers)
         ]
         while waiting:
             name, future = waiting.pop(0)
@@ -206,14 +213,13 @@ def _explore_for_a_time(
     next_seed = dict.fromkeys(names, plan.first_seed)
     while time.monotonic() < until_s:
         name = min(names, key=lambda each: spent_s[each])
-        found = explore_seeds(path, name, next_seed[name], CHUNK, plan.on_disk)
+        found = explore_seeds(path, name, next_seed[name], plan.chunk, plan)
         spent_s[name] += found.cpu_s
-        next_seed[name] += CHUNK
+        next_seed[name] += plan.chunk
         yield name, found
 
 
-# Positional arguments, since a pool of processes passes them.
-def explore_seeds(path: str, saga: str, start: int, count: int, on_disk: bool) -> Explored:  # noqa: FBT001
+def explore_seeds(path: str, saga: str, start: int, count: int, plan: Plan) -> Explored:
     """Run consecutive schedules of one saga, possibly in another process.
 
     Args:
@@ -221,14 +227,23 @@ def explore_seeds(path: str, saga: str, start: int, count: int, on_disk: bool) -
         saga: name of the saga.
         start: the first seed.
         count: how many.
-        on_disk: see `Plan`.
+        plan: names the engine.
     """
-    return explore(_simulator(path, saga, on_disk), range(start, start + count))
+    with _simulator(plan, path, saga) as simulator:
+        return explore(simulator, range(start, start + count))
 
 
-@cache
-def _simulator(path: str, saga: str, on_disk: bool) -> Simulator:  # noqa: FBT001
-    return Simulator(Workload(load_app(path), saga), on_disk=on_disk)
+@contextmanager
+def _simulator(plan: Plan, path: str, saga: str) -> Iterator[Simulator]:
+    """Make a simulator on the plan's engine."""
+    workload = Workload(load_app(path), saga)
+    if plan.postgres is None:
+        yield Simulator(workload, on_disk=plan.on_disk)
+        return
+    from raytx.orchestrator.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
+
+    with postgres_storage.scratch_schema(workload.app, plan.postgres) as empty:
+        yield Simulator(workload, empty=empty)
 
 
 def _app_with(module: Any, saga: Saga) -> str:

@@ -22,6 +22,10 @@ from raytx.orchestrator.core.fencing import UnknownTransactions
 from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.testing import Options, Simulator, Workload, explore, sweep, tell
+from raytx.orchestrator.testing.run_all import Plan, run_all
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.schedule import settle
+from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from simulation.trips import app as trips
 
 SAGAS = [
@@ -73,50 +77,41 @@ def test_every_single_crash_and_message_and_some_pairs(app: App, saga: str) -> N
 
 def test_a_log_that_opens_its_file_after_its_successor_does_not_prevent_rest() -> None:
     """The log waited for room; its successor learns what it stored only when it writes."""
-    options = Options(
-        spread_ms=200,
-        in_doubt_after_ms=400,
-        retention_ms=1_000,
-        double=0.02,
-        delay_ms=30,
-        crash=0.01,
-        disk_error=0.02,
-        disk_full_ms=3_000,
-        slow_disk_ms=100,
-        decline=0.4,
-        kills=1,
-        zombies=1,
-        driver_dies=True,
-        clock_jump_ms=5_000,
+    workload = Workload(shop, "place_order")
+    cluster = SimulatedCluster(Simulator(workload).books, Options(), SeededRandom(0))
+    cluster.start_all()
+    cluster.run_until(20)
+    cluster.run_as(
+        cluster.client, cluster.client.submit, "place_order", "k", workload.payload(0), 0
     )
-    run = Simulator(Workload(shop, "place_order")).run(1393, options)
-    # Its successor, log/3, runs
-    assert ("append", "log/2") in {(what, who) for _, what, who in run.trace}
-    assert run.violation is None
+    cluster.run_until(25)
+    cluster.stores.fill("log")
+    cluster.start("log")
+    cluster.stores.make_room("log")
+    cluster.start("log")
+    # All messages reach the older one
+    with patch.object(SeededRandom, "hits", lambda _, kind, __: kind == "to zombie"):
+        settle(cluster)
+    assert ("append", "log/2") in {(what, who) for _, what, who in cluster.trace}
+    assert cluster.log.name == "log/3"
+    assert cluster.log.contents.held()
+    cluster.dismantle()
 
 
 def test_a_row_that_is_settled_during_its_inquiry_raises_no_alarm() -> None:
     """The transaction was purged meanwhile, and the shard did not know the new watermark yet."""
     options = Options(
-        transactions=2,
+        transactions=4,
         spread_ms=2_000,
         phase_ms=8_000,
-        deadline_ms=1_500,
         in_doubt_after_ms=400,
-        retention_ms=4_000,
-        delay_ms=300,
-        power=0.3,
-        disk_error=0.1,
-        slow_disk_ms=5,
-        decline=0.1,
-        zombies=1,
-        cuts=1,
-        clock_jump_ms=5_000,
+        retention_ms=100,
+        delay_ms=600,
     )
     simulator = Simulator(Workload(shop, "place_order"))
     with patch.object(UnknownTransactions, "still_unknown", lambda *_: True):
-        assert simulator.run(4101, options).violation is not None
-    assert simulator.run(4101, options).violation is None
+        assert simulator.run(459, options).violation is not None
+    assert simulator.run(459, options).violation is None
 
 
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
@@ -175,6 +170,11 @@ def test_the_command_prints_what_was_run() -> None:
     assert told["ok"] is True
 
 
+def test_there_may_be_more_workers_than_work() -> None:
+    plan = Plan("actors.orders:place_order", seeds=2, parts=("simulator",), workers=2)
+    assert len(run_all(plan).explored["place_order"].traces) == 2
+
+
 def test_the_command_prints_how_to_repeat_a_violation() -> None:
     with patch.dict(ledger.TABLE, {(None, Kind.ROLLBACK): Action.ACK}):
         result = CliRunner().invoke(
@@ -192,6 +192,9 @@ def test_the_command_prints_how_to_repeat_a_violation() -> None:
         (["simulation.trips:PLACES"], "is a int, neither a Saga nor an App"),
         (["simulation.trips:app", "--only", "luck"], "there is no part 'luck'"),
         (["simulation.trips:app", "--pairs", "many"], "neither a number nor all"),
+        (["simulation.trips:app", "--postgres", ""], "--postgres: it is not a URL"),
+        (["simulation.trips:app", "--postgres", "postgresql://a:b@/?host=/none"], "PGPASSWORD"),
+        (["simulation.trips:app", "--postgres", "postgresql://?host=/none", "--disk"], "only one"),
     ],
 )
 def test_wrong_use_is_reported(arguments: list[str], told: str) -> None:

@@ -142,6 +142,7 @@ class Sweep:
             self._run(cluster, trial)
         except ViolationError as error:
             violation = (error.guarantee, error.text)
+        cluster.stores.close()
         outcomes = [answer.outcome for answer in cluster.answers]
         outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
         result = TrialResult(

@@ -105,7 +105,6 @@ class DiskStores(SqlStores):
 
     def snapshot(self) -> InitialState:
         """Return the present state without open transactions, for other clusters to begin with."""
-        self.close()
         return replace(
             self._initial,
             disks=self.disks,

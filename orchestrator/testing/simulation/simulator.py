@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 
@@ -45,14 +46,17 @@ class Simulator:
             faults.
         on_disk: whether to use the real databases on simulated disks: slower, but with more kinds
             of disk faults.
+        empty: new stores of another engine, to use instead.
 
     Attributes:
         books: the state that every schedule begins with.
     """
 
-    def __init__(self, workload: Workload, *, on_disk: bool = False) -> None:
+    def __init__(
+        self, workload: Workload, *, on_disk: bool = False, empty: InitialState | None = None
+    ) -> None:
         self.workload, self.on_disk = workload, on_disk
-        self.books = run_opening(workload.app, on_disk=on_disk)
+        self.books = _opened(empty) if empty else run_opening(workload.app, on_disk=on_disk)
 
     def run(self, seed: int, options: Options | None = None, without: Iterable[Draw] = ()) -> Run:
         """Run one schedule; the same arguments always give the same trace."""
@@ -170,7 +174,6 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
         app: services and sagas.
         on_disk: whether to use real databases on simulated disks instead of journals in memory.
     """
-    refuse_own_tables(app.services, NOT_IN_MEMORY)
     initial: InitialState = empty_journals(app)
     if on_disk:
         # Needs APSW, which only the extra `test` installs.
@@ -182,10 +185,17 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
 
 def _opened(initial: InitialState) -> InitialState:
     app = initial.app
+    refuse_own_tables(app.services, NOT_IN_MEMORY)
     # Leaves the watermark unset: once set, it would rise too slowly for a schedule's retention
     cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
     # A run of its own, since the processes of every schedule have the same names as these
     cluster.run = "opening"
+    with closing(cluster.stores) as stores:
+        _submit_opening(cluster, app)
+        return stores.snapshot()
+
+
+def _submit_opening(cluster: SimulatedCluster, app: App) -> None:
     cluster.start_all()
     cluster.run_until(20)
     for number, (name, data) in enumerate(app.opening):
@@ -200,7 +210,6 @@ def _opened(initial: InitialState) -> InitialState:
             raise AssertionError(
                 f"opening transaction {number} ({name}) aborted: {outcome.code} {outcome.message}"
             )
-    return cluster.stores.snapshot()
 
 
 def tell(trace: Sequence[tuple[int, str, str]], lines_max: int = LINES_MAX) -> str:

@@ -1,0 +1,264 @@
+"""The real PostgreSQL engine under the simulator, in a scratch schema.
+
+All processes of a schedule share one connection and one transaction, which is rolled back at its
+end; a savepoint takes the place of a commit. So a schedule needs no new tables, connections or
+syncs, and its seed gives one trace.
+"""
+
+# ruff: noqa: D102 - `Stores` and the port explain the methods
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+
+from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.memory.journal import Point
+from raytx.orchestrator.storage.postgres.connection import (
+    Connection,
+    PostgresSql,
+    damaged,
+    describe,
+    may_pass,
+    user_error,
+)
+from raytx.orchestrator.storage.postgres.histories import enter_history
+from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
+from raytx.orchestrator.storage.postgres.schema import (
+    StoreEntry,
+    create_deployment,
+    create_store,
+    read_meta,
+)
+from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
+from raytx.orchestrator.storage.postgres.tables import PostgresTables
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.storage.tables import (
+    LOG_KIND,
+    Columns,
+    LogTables,
+    ServiceTables,
+    Snapshot,
+    StoreError,
+    service_kind,
+)
+from raytx.orchestrator.testing.simulation.sql_storage import SqlStores
+
+if TYPE_CHECKING:
+    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+    from raytx.orchestrator.testing.simulation.process import SimulatedProcess
+    from raytx.orchestrator.testing.simulation.storage import Stores
+    from raytx.orchestrator.testing.simulation.workload import InitialState
+
+SCHEMA_PREFIX = "raytx_test_"
+
+
+@dataclass(frozen=True, slots=True)
+class InitialSchema:
+    """A state in PostgreSQL, for one cluster at a time.
+
+    Attributes:
+        url: with the scratch schema.
+        connection: to it, without a transaction.
+        catalog: the store of each role.
+    """
+
+    app: App
+    url: DatabaseUrl
+    connection: Connection
+    catalog: Mapping[str, StoreEntry]
+    decisions: Mapping[str, Decided] = field(default_factory=dict)
+    ended_ms: int = 0
+
+    def stores(self, cluster: SimulatedCluster) -> Stores:
+        """Return stores for one cluster that begin with this state."""
+        return PostgresStores(cluster, self)
+
+
+@contextmanager
+def scratch_schema(app: App, database: DatabaseUrl) -> Iterator[InitialState]:
+    """Create empty stores in a new schema, whichever one the URL names, and drop it afterwards.
+
+    Raises:
+        DefiniteError: E_CONFIG, E_DATA_DIR: the role or the database is not fit for it.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    url = database._replace(schema=SCHEMA_PREFIX + secrets.token_hex(8))
+    connect = partial(Connection, url, "test", **database.secrets())
+    try:
+        with closing(connect()) as connection:
+            if not connection.value("SELECT has_database_privilege(current_database(), 'CREATE')"):
+                raise DefiniteError(
+                    ErrorCode.CONFIG,
+                    f"--postgres: {url.text}: the role may not create a scratch schema: "
+                    "grant it CREATE on the database, or name another database",
+                )
+            try:
+                yield InitialSchema(app, url, connection, _create(connection, url, app))
+            finally:
+                # An interrupt may have left it in any state
+                connection.close()
+                _drop(connect, url)
+    except psycopg.Error as error:
+        raise user_error(url, error) from error
+
+
+class PostgresStores(SqlStores):
+    """The stores of one cluster.
+
+    Args:
+        cluster: decides about faults and crashes.
+        initial: the schema at the beginning.
+
+    Attributes:
+        outage: a failure of the real server, which is no finding; `close` raises it.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, initial: InitialSchema) -> None:
+        super().__init__(cluster)
+        self.initial = initial
+        self.outage: psycopg.Error | None = None
+        self._full: set[str] = set()
+        # Handlers run while it is open
+        initial.connection.script("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5min'")
+
+    def open_log(self) -> LogTables:
+        return _LogTables(self, "log", self._cluster.run)
+
+    def open_service(self, name: str) -> ServiceTables:
+        return _ServiceTables(self, name, self._cluster.run)
+
+    def snapshot(self) -> InitialState:
+        self.initial.connection.script("COMMIT")
+        cluster = self._cluster
+        return replace(self.initial, decisions=dict(cluster.decisions), ended_ms=cluster.now_ms)
+
+    def close(self) -> None:
+        if self.outage is not None:
+            raise self.outage
+        self.initial.connection.driver.rollback()
+
+    def died(self, process: SimulatedProcess) -> None:
+        """Do nothing: the server keeps what was committed."""
+
+    def fill(self, name: str) -> None:
+        self._full.add(name)
+
+    def make_room(self, name: str) -> None:
+        self._full.discard(name)
+
+    def cannot_write(self, name: str) -> bool:
+        return name in self._full
+
+    def at(self, point: Point, name: str) -> None:
+        """Let the process crash, or its turn fail, before or after a commit."""
+        cluster = self._cluster
+        if cluster.watched:
+            cluster.point(point.value, name)
+        # `disk_error` is the probability for a whole commit
+        error = cluster.options.disk_error / 2
+        if error and cluster.faulty and cluster.rng.hits("disk_error", error):
+            cluster.coverage.disk_failed()
+            raise StoreError("a failed commit")
+
+    def _read(self, name: str) -> Snapshot:
+        return _Snapshot(self.initial.connection, self.initial.catalog[name])
+
+
+class _SimulatedTables(PostgresTables):
+    """An owner on the schedule's connection."""
+
+    def __init__(self, stores: PostgresStores, role: str, run: str) -> None:
+        self._stores, self._role = stores, role
+        super().__init__(stores.initial.url, stores.initial.catalog[role].kind, run)
+        # Nobody asks for its size
+        self._size_due_s = math.inf
+
+    def commit(self) -> None:
+        self._stores.at(Point.WRITE, self._role)
+        super().commit()
+        self._stores.at(Point.SYNCED, self._role)
+
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        def turn(connection: Connection) -> list[Columns]:
+            with connection.driver.transaction():
+                return connection.rows(query, values)
+
+        return self._call(turn) if query is self._function.call else super().rows(query, values)
+
+    def _plan_again(self, changes: object) -> None:
+        """Keep the plans: the tables stay small."""
+
+    def _note(self, error: psycopg.Error) -> None:
+        """Repeat nothing: the schedule's transaction has failed."""
+        if may_pass(error):
+            self._stores.outage = self._stores.outage or error
+        raise error
+
+    def _connect(self) -> Connection:
+        self._connection, self._warnings = self._stores.initial.connection, []
+        return self._connection
+
+    def _disconnect(self) -> None:
+        """Leave the connection to the others."""
+
+
+class _LogTables(_SimulatedTables, PostgresLogTables):
+    pass
+
+
+class _ServiceTables(_SimulatedTables, PostgresServiceTables):
+    pass
+
+
+class _Snapshot(PostgresSql, Snapshot):
+    """Reads on the schedule's connection, while no process runs."""
+
+    def __init__(self, connection: Connection, store: StoreEntry) -> None:
+        self._connection, self._store, self.prefix = connection, store, store.prefix
+        self.renew()
+
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        return self._connection.rows(query, values)
+
+    def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
+        return iter(self.rows(query, values))
+
+    def renew(self) -> None:
+        self.meta = {**read_meta(self._connection, self._store), "uuid": self._store.uuid}
+
+    def damaged(self, reason: str) -> DefiniteError:
+        return damaged(self._store.kind, reason)
+
+    def close(self) -> None:
+        """Leave the connection to the others."""
+
+
+def _create(connection: Connection, url: DatabaseUrl, app: App) -> dict[str, StoreEntry]:
+    kinds = {"log": LOG_KIND} | {name: service_kind(name) for name in app.by_service}
+    with connection.driver.transaction():
+        create_deployment(connection, url)
+        catalog = {role: create_store(connection, kind) for role, kind in kinds.items()}
+        enter_history(connection)
+    return catalog
+
+
+def _drop(connect: Callable[[], Connection], url: DatabaseUrl) -> None:
+    statement = f"DROP SCHEMA IF EXISTS {url.schema} CASCADE"
+    try:
+        with closing(connect()) as connection:
+            connection.script(statement)
+    except psycopg.Error as error:
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"{url.text}: {describe(error)}; remove the scratch schema with {statement}",
+        ) from error
