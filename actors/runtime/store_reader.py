@@ -77,7 +77,7 @@ class StoreReader:
 
     def held(self) -> Iterator[LedgerRow]:
         """The rows that are PREPARED, in id order; fast also with a long history."""
-        for columns in self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn"):
+        for columns in self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn, step"):
             row = ledger_row(columns)
             if row is not None:
                 yield row
