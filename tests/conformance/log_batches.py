@@ -162,6 +162,12 @@ class LogBatches:
         for txn in gone:
             model.forget(txn)
         if gone:
+            # A repeat that outlives the retention would begin the same id a second time
+            self._sent = [
+                one
+                for one in self._sent
+                if gone.isdisjoint(item.record.transaction for item in one.records)
+            ]
             self.seen["purged"] += len(gone)
             self.check_contents()
 

@@ -74,7 +74,8 @@ def test_the_readers_of_the_log_agree(engine, seed) -> None:
     same("answers", *found)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+# Seed 5 holds two steps of one transaction that were not written in their order
+@pytest.mark.parametrize("seed", range(5, 5 + SEEDS))
 @pytest.mark.parametrize("name", ["memory", "postgres"])
 def test_replies_and_readers_of_a_service_agree(engine, name, seed) -> None:
     found = []

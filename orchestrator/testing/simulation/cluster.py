@@ -59,6 +59,9 @@ class SimulatedCluster:
         rng: decides whether they do.
     """
 
+    # Of the process that has opened the log's store last.
+    log_epoch = 0
+
     def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
         self.initial, self.options, self.rng = initial, options, rng
         self.app = initial.app
@@ -97,8 +100,6 @@ class SimulatedCluster:
         self.processes: dict[str, SimulatedProcess] = {}
         # By role, a predecessor that is still alive.
         self.zombies: dict[str, SimulatedProcess] = {}
-        # Of the process that has opened the log's store last.
-        self.log_epoch = 0
         self.cuts: set[tuple[str, str]] = set()
         self.decisions: dict[str, Decided] = dict(initial.decisions)
         # By service and partition, the epoch and shard that got the last reply.
