@@ -29,7 +29,7 @@ from raytx.actors.runtime.query_server import (
 )
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.orchestrator.core.ids import partition_of
+from raytx.orchestrator.core.ids import partition_in, partition_of
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
     Command,
@@ -222,7 +222,9 @@ class ServiceActor(Actor):
                 [answer(command, Status.NOT_SERVING, *why) for command in batch.commands]
             )
         peer = f"{batch.sender}/{batch.incarnation}"
-        self._retention = self._retention.joined(batch.watermark_ms, batch.exempt)
+        retention = self._retention.joined(batch.watermark_ms, batch.exempt)
+        if retention is not self._retention and self._may_purge_by(batch):
+            self._retention = retention
         commands = (
             batch.commands if self._faults is None else self._faults.filter_commands(batch.commands)
         )
@@ -355,6 +357,15 @@ class ServiceActor(Actor):
                 )
             self._detail = f"the database cannot be opened for now: {failure}"
             await asyncio.sleep(OPEN_RETRY_S)
+
+    def _may_purge_by(self, batch: CommandBatch) -> bool:
+        """Whether a sender's watermark counts: after a failover, a fenced one's may be too high."""
+        if self._state != "serving":
+            return False
+        admits = self._runner.fence.admits
+        return not self._store.tables.is_remote or any(
+            admits(partition_in(command.transaction), command.epoch) for command in batch.commands
+        )
 
     def _why_not_serving(self) -> tuple[str, str]:
         """Code and message for those who ask a service that does not serve."""

@@ -38,7 +38,7 @@ class KeyGuesser:
         self._fields: list[set[str]] | None = None
         self._guesses = 0
 
-    def like(self, key: str) -> list[str]:
+    def like(self, key: str) -> Iterable[str]:
         """The keys that differ from this one in the longest part that is a field of a request."""
         if self._guesses >= GUESSES_MAX:
             return []
@@ -47,7 +47,7 @@ class KeyGuesser:
         for before, part, after in _splits(key):
             if fields := [field for field in self._fields if part in field]:
                 self._guesses += 1
-                return [before + text + after for field in fields for text in field]
+                return (before + text + after for field in fields for text in field)
         return []
 
 

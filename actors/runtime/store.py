@@ -7,6 +7,7 @@ It adds checksums and caches to the tables of any engine. One batch is one turn:
 from __future__ import annotations
 
 import zlib
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -272,11 +273,11 @@ class Store:
 
     def _read_ahead(self, key: str, guesser: KeyGuesser) -> bytes | None:
         """Read a value together with those that the rest of the batch will probably ask for."""
-        if type(key) is not str:
-            return None
+        if not isinstance(key, str) or len(key) > self.tables.key_length_max:
+            return self._read_value(key)
         peek = self._values.peek
-        keys = [key, *[one for one in guesser.like(key) if peek(one, _MISS) is _MISS]]
-        found: dict[str, bytes | None] = dict.fromkeys(keys[:READ_AHEAD_MAX])
+        missing = (one for one in guesser.like(key) if peek(one, _MISS) is _MISS)
+        found: dict[str, bytes | None] = dict.fromkeys([key, *islice(missing, READ_AHEAD_MAX)])
         for row in self.tables.values(list(found)):
             found[row[0]] = self._checked(*row)
         self._values.update(found)

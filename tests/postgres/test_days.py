@@ -3,16 +3,20 @@
 from collections import Counter
 from contextlib import closing
 
+import psycopg
 import pytest
+from msgspec.structs import replace
 
 from raytx.actors.runtime.store import Retention
 from raytx.actors.shop import app
 from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, Resolved
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from unit.actors.test_actor import Rig, message
 from unit.shop.shop_in_process import BOOKS, Shop, order
 from unit.transaction_log.log_bench import DAY, NOW, Log, begun, statuses
 
@@ -153,3 +157,31 @@ def test_plans_of_an_empty_day_do_not_read_it_when_it_is_full(log):
     orders("last", 2)
     read = rows_read() - before
     assert 0 < read.total() < 200, read
+
+
+def test_a_dump_that_has_begun_fails_rather_than_miss_the_rows_that_stay(log):
+    log.append(Ended(log.decided("old"), NOW), Parked(log.decided("parked"), "pay", "E_X", "", NOW))
+    with borrowed(log.path.url) as dump:
+        # As pg_dump does: first the snapshot and the list of tables, then the locks
+        dump.script("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        name = dump.value(
+            "SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = 'keys'::regclass"
+        )
+        for day in (1, 2):
+            log.purge(NOW + day * DAY)
+        with pytest.raises(psycopg.errors.UndefinedTable):
+            dump.script(f"LOCK TABLE {name} IN ACCESS SHARE MODE")
+    assert log.keys() == {"parked"}
+
+
+async def test_the_watermark_of_a_fenced_shard_does_not_count(postgres_url):
+    """After a failover it may be above transactions that are open again."""
+    rig = Rig(postgres_url)
+    try:
+        first = replace(message(Kind.PREPARE), epoch=2)
+        assert (await rig.one(first)).status is Status.YES
+        assert (await rig.one(replace(first, epoch=1), watermark_ms=NOW)).status is Status.FENCED
+        assert (await rig.one(replace(first, step="other"))).status is Status.YES
+        assert (await rig.one(replace(first, step="late"), watermark_ms=NOW)).code == "E_EXPIRED"
+    finally:
+        await rig.host.close()

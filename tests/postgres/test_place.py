@@ -51,6 +51,9 @@ def test_another_node_has_the_password_from_its_own_environment():
     [
         ("postgresql://ann:s3c/ret@db/shop", "%2F"),
         ("postgresql://ann:s3c?ret@db/shop", "%3F"),
+        ("postgresql://ann:12?s3cret@db/shop", "%3F"),
+        ("postgresql://db/shop?password=ab&s3cret", "%26"),
+        ("host=db password=s3cret", "begins with postgresql://"),
         (Path("postgresql://ann:s3cret@db/shop"), "not as a Path"),
         ("postgresql://ann:s3cret@db/shop?schema=public", "for raytx alone"),
         ('postgresql://db/shop?schema=a"b', "small letters"),
@@ -112,3 +115,13 @@ def test_a_follower_goes_back_to_where_the_log_was_cut(postgres_url):
         # It had read two more records, whose numbers others have now
         assert reader.resume(Position(0, 3)) == (history, 1)
         assert reader.resume(Position(history, 3)) == (history, 3)
+
+
+def test_tables_of_others_may_come_and_go_in_the_schema(postgres_url):
+    place = place_at(postgres_url)
+    place.create_stores([])
+    for epoch, statement in enumerate(["CREATE TABLE theirs ()", "DROP TABLE theirs"], 1):
+        with borrowed(place.url) as sql:
+            sql.script(statement)
+        with closing(place.open_log("run")) as tables:
+            assert tables.epoch == epoch

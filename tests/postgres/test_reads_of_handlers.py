@@ -1,6 +1,7 @@
 """What the handlers of a batch read costs a few round trips, not one for each key."""
 
 from contextlib import closing
+from enum import StrEnum
 
 import pytest
 
@@ -64,3 +65,20 @@ def test_the_longest_key_is_stored_and_a_longer_one_refused_at_its_assignment(st
     assert state[longest] == 1
     with pytest.raises(ValueError, match="601 characters, this database takes 600"):
         state[longest + "x"] = 1
+
+
+class Currency(StrEnum):
+    EUR = "eur"
+
+
+def test_keys_of_other_types_read_as_they_do_in_sqlite(store):
+    write(store, {"eur": b"\1", "5": b"\2"})
+    store.expect([encode_plain({"currency": "eur"})])
+    for read in (store.value_for_query, store.value):
+        assert [read(key) for key in (Currency.EUR, 5, None, b"eur")] == [b"\1", b"\2", None, None]
+
+
+def test_a_key_that_is_too_long_to_be_stored_is_not_looked_for(store):
+    store.expect([encode_plain({"text": "a " * 1_000})])
+    store.close()
+    assert store.value("note/" + "a " * 1_000) is None

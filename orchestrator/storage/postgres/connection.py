@@ -154,10 +154,8 @@ def describe(error: psycopg.Error) -> str:
 def user_error(url: DatabaseUrl, error: psycopg.Error) -> RaytxError:
     """The error for a command that could not use the database."""
     if may_pass(error):
-        return IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            f"{url.text}: {describe(error)}; check the server, the URL and the password",
-        )
+        remedy = error.diag.message_hint or "check the server, the URL and the password"
+        return IndefiniteError(ErrorCode.UNREACHABLE, f"{url.text}: {describe(error)}; {remedy}")
     return DefiniteError(ErrorCode.DATA_DIR, f"{url.text}: {describe(error)}")
 
 

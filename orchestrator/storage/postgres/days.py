@@ -2,7 +2,7 @@
 
 A row belongs to the day (UTC) of its transaction's id. A day is created by the first turn that
 needs it, which no reader holds up. An expired day is dropped; if a few of its rows have to stay,
-such as those of a parked transaction, it is emptied and gets those back.
+such as those of a parked transaction, smaller partitions with those rows replace it.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 DAY_MS: Final = 86_400_000
 # A day has a whole number of the time index's buckets
 _BUCKETS_A_DAY: Final = DAY_MS // 256
+_THE_DAY: Final = "WHERE store = ? AND day = ?"
 
 
 class Kept(NamedTuple):
@@ -53,41 +54,43 @@ def bounds_of(day: int) -> tuple[str, str]:
     return oldest_id(day * DAY_MS)[:BUCKET_DIGITS], oldest_id((day + 1) * DAY_MS)[:BUCKET_DIGITS]
 
 
-def partition_of(table: str, day: int) -> str:
-    """The name of a table's partition."""
-    return f"{table}_{time.strftime('%Y%m%d', time.gmtime(day * DAY_MS // 1_000))}"
+def suffix_of(connection: Connection, store: StoreEntry, day: int) -> str:
+    """What follows the name of a table in that of its partition."""
+    rewrites = connection.value(f"SELECT rewrites FROM days {_THE_DAY}", [store.number, day])
+    date = time.strftime("%Y%m%d", time.gmtime(day * DAY_MS // 1_000))
+    return f"_{date}_{rewrites}" if rewrites else f"_{date}"
 
 
 def create_day(connection: Connection, store: StoreEntry, day: int) -> None:
     """Create a day's partitions, in the caller's transaction."""
-    first, end = bounds_of(day)
+    connection.rows("INSERT INTO days VALUES (?, ?)", [store.number, day])
+    suffix = suffix_of(connection, store, day)
     for table in store.by_day:
         # In two steps: `CREATE TABLE ... PARTITION OF` would wait for every reader
-        connection.script(
-            f"CREATE TABLE {partition_of(table, day)} (LIKE {table}); ALTER TABLE {table} "
-            f"ATTACH PARTITION {partition_of(table, day)} FOR VALUES FROM ('{first}') TO ('{end}')"
-        )
-    connection.rows("INSERT INTO days VALUES (?, ?)", [store.number, day])
+        connection.script(f"CREATE TABLE {table}{suffix} (LIKE {table})")
+        _attach(connection, table, suffix, day)
 
 
 def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[str, Kept]) -> None:
     """Drop a day's partitions but for some rows of each table, in the caller's transaction."""
     connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
+    old = suffix_of(connection, store, day)
     if not any(one.values for one in kept.values()):
-        connection.script(f"DROP TABLE {', '.join(partition_of(table, day) for table in kept)}")
-        connection.rows("DELETE FROM days WHERE store = ? AND day = ?", [store.number, day])
+        connection.script(f"DROP TABLE {', '.join(table + old for table in kept)}")
+        connection.rows(f"DELETE FROM days {_THE_DAY}", [store.number, day])
         return
+    # Under the old names, a pg_dump that has just begun would find them empty, and not fail
+    connection.rows(f"UPDATE days SET rewrites = rewrites + 1 {_THE_DAY}", [store.number, day])
+    new = suffix_of(connection, store, day)
     for table, (column, kind, values) in kept.items():
-        partition = partition_of(table, day)
-        connection.script(f"CREATE TABLE {table}_kept (LIKE {table})")
+        connection.script(f"CREATE TABLE {table}{new} (LIKE {table})")
         connection.rows(
-            f"INSERT INTO {table}_kept SELECT * FROM {partition} WHERE {column} = ANY(?::{kind}[])",
+            f"INSERT INTO {table}{new} SELECT * FROM {table}{old} "
+            f"WHERE {column} = ANY(?::{kind}[])",
             [array(kind, values)],
         )
-        connection.script(
-            f"TRUNCATE {partition}; INSERT INTO {partition} TABLE {table}_kept; "
-            f"DROP TABLE {table}_kept"
-        )
+        connection.script(f"DROP TABLE {table}{old}")
+        _attach(connection, table, new, day)
 
 
 def has_others(connection: Connection, partition: str, kept: Sequence[str]) -> bool:
@@ -102,3 +105,11 @@ def unless_read(connection: Connection) -> Iterator[None]:
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
         connection.script("SET LOCAL lock_timeout = '200ms'")
         yield
+
+
+def _attach(connection: Connection, table: str, suffix: str, day: int) -> None:
+    first, end = bounds_of(day)
+    connection.script(
+        f"ALTER TABLE {table} ATTACH PARTITION {table}{suffix} "
+        f"FOR VALUES FROM ('{first}') TO ('{end}')"
+    )

@@ -86,13 +86,13 @@ def enter_history(connection: Connection, ended: int = -_MARGIN) -> int:
     return int(floor)
 
 
-def replaced_tables(connection: Connection, store: StoreEntry) -> list[str]:
+def replaced_tables(connection: Connection, store: StoreEntry, names: set[str]) -> list[str]:
     """Return the tables that were dropped, or restored alone, since a store was opened last.
 
     A restored table has a new id. In another lineage all may have, so there ids are only noted.
     """
     lineage = connection.value(f"SELECT lineage FROM histories WHERE floor = {PRESENT}")
-    ids: dict[str, int] = dict(connection.rows(_TABLE_IDS))
+    ids = {name: one for name, one in connection.rows(_TABLE_IDS) if name in names}
     noted = connection.value("SELECT table_ids FROM catalog WHERE store = ?", [store.number])
     before = json.loads(noted).get(lineage, {})
     replaced = sorted(name for name, one in before.items() if ids.get(name) != one)

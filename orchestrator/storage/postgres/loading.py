@@ -14,6 +14,7 @@ from raytx.orchestrator.storage.postgres.schema import (
     StoreEntry,
     create_deployment,
     create_store,
+    table_names,
     write_meta,
 )
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
@@ -25,11 +26,6 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.storage.postgres.url import DatabaseUrl
     from raytx.orchestrator.storage.tables import Columns, Snapshot
-
-_ALL_TABLES = (
-    "SELECT string_agg(oid::regclass::text, ', ') FROM pg_class WHERE relkind IN ('r', 'p') "
-    "AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"
-)
 
 
 def load_schema(
@@ -43,13 +39,13 @@ def load_schema(
             progress(kind)
             _load(connection, create_store(connection, kind), snapshot)
         enter_history(connection)
-        connection.script(f"ANALYZE {connection.value(_ALL_TABLES)}")
+        connection.script(f"ANALYZE {', '.join(table_names(connection))}")
 
 
 def unload_schema(url: DatabaseUrl) -> None:
     """See `Place.unload`; the schema stays, since an administrator may have created it."""
     with borrowed(url) as connection:
-        connection.script(f"DROP TABLE {connection.value(_ALL_TABLES)}; DROP FUNCTION claim")
+        connection.script(f"DROP TABLE {', '.join(table_names(connection))}; DROP FUNCTION claim")
 
 
 def _load(connection: Connection, store: StoreEntry, snapshot: Snapshot) -> None:

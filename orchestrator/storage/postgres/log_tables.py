@@ -16,7 +16,7 @@ from raytx.orchestrator.storage.postgres.days import (
     drop_day,
     expired,
     has_others,
-    partition_of,
+    suffix_of,
     unless_read,
 )
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
@@ -98,7 +98,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
 
     def _drop(self, connection: Connection, day: int, watermark_ms: int) -> bool:
         """Drop the expired transactions of a day; returns whether it had any."""
-        partition = partition_of("transactions", day)
+        partition = "transactions" + suffix_of(connection, self._store, day)
         rows = connection.rows(
             f"{_KEPT} {partition} WHERE ended_sequence = 0 "
             f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({UNSETTLED})) "

@@ -69,7 +69,12 @@ CREATE TABLE turns (  -- the newest ones of each store
     PRIMARY KEY (store, number)
 );
 CREATE TABLE notes (name {_TEXT} PRIMARY KEY, json {_TEXT});
-CREATE TABLE days (store {_NUMBER}, day {_NUMBER}, PRIMARY KEY (store, day));
+CREATE TABLE days (
+    store {_NUMBER},
+    day {_NUMBER},
+    rewrites {_NUMBER} DEFAULT 0,  -- how often its partitions were replaced by smaller ones
+    PRIMARY KEY (store, day)
+);
 CREATE TABLE histories (
     floor bigint PRIMARY KEY,  -- no lower epoch counts in it
     origin {_TEXT},
@@ -242,11 +247,18 @@ def create_store(connection: Connection, kind: str) -> StoreEntry:
         number, kind, "" if kind == LOG_KIND else f"s{number}_{name}_", uuid.uuid4().hex
     )
     connection.rows("INSERT INTO catalog VALUES (?, ?, ?, ?)", entry)
-    connection.script((_META + (_SERVICE if entry.prefix else _LOG)).format(p=entry.prefix))
+    connection.script(_tables_of(entry.prefix))
     if kind == LOG_KIND:
         for name, value in (("base_sequence", 1), ("last_record", 0), ("watermark_ms", 0)):
             write_meta(connection, entry, name, value)
     return entry
+
+
+def table_names(sql: Sql) -> set[str]:
+    """The tables of raytx in the schema, without partitions."""
+    prefixes = sql.rows("SELECT prefix FROM catalog")
+    stores = "".join(_tables_of(prefix) for (prefix,) in prefixes)
+    return set(re.findall(r"CREATE TABLE (\w+)", _DEPLOYMENT + stores))
 
 
 def read_meta(sql: Sql, store: StoreEntry) -> dict[str, Any]:
@@ -262,3 +274,7 @@ def write_meta(sql: Sql, store: StoreEntry, name: str, value: Any) -> None:
         "ON CONFLICT (name) DO UPDATE SET value = excluded.value",
         [name, msgspec.msgpack.encode(value)],
     )
+
+
+def _tables_of(prefix: str) -> str:
+    return (_META + (_SERVICE if prefix else _LOG)).format(p=prefix)

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import ClassVar
 
 from raytx.orchestrator.storage.postgres.connection import Connection
@@ -14,7 +14,7 @@ from raytx.orchestrator.storage.postgres.days import (
     drop_day,
     expired,
     has_others,
-    partition_of,
+    suffix_of,
     unless_read,
 )
 from raytx.orchestrator.storage.postgres.schema import write_meta
@@ -27,7 +27,13 @@ from raytx.orchestrator.storage.postgres.turn_function import (
     upsert,
 )
 from raytx.orchestrator.storage.sql_tables import SqlServiceTables
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, PURGED, ServiceChanges
+from raytx.orchestrator.storage.tables import (
+    LEDGER_COLUMNS,
+    OPEN_STATES,
+    PURGED,
+    Columns,
+    ServiceChanges,
+)
 
 # Expired days are looked at again when the watermark has risen by so much
 PURGE_EVERY_MS = 10_000
@@ -49,6 +55,13 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
     }
     _watermark_ms = _purged_ms = 0
     _exempt: Collection[str] = ()
+
+    def values(self, keys: Sequence[object]) -> list[Columns]:
+        # A handler may ask with any object; as in SQLite, a number finds its text
+        texts = [str(key) if type(key) is int else key for key in keys]
+        return super().values(
+            [key for key in texts if isinstance(key, str) and len(key) <= self.key_length_max]
+        )
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         self._watermark_ms, self._exempt = watermark_ms, exempt
@@ -74,7 +87,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         (ledger,) = self._store.by_day
         with unless_read(connection):
             for day in expired(self._days, self._watermark_ms):
-                partition = partition_of(ledger, day)
+                partition = ledger + suffix_of(connection, self._store, day)
                 rows = connection.rows(f"SELECT txn FROM {partition} WHERE state IN {OPEN_STATES}")
                 rows += connection.rows_in(
                     f"SELECT txn FROM {partition} WHERE txn IN", list(self._exempt)

@@ -39,7 +39,7 @@ from raytx.orchestrator.storage.postgres.histories import (
     replaced_tables,
     report_loss,
 )
-from raytx.orchestrator.storage.postgres.schema import NOT_OWNER, find_store, read_meta
+from raytx.orchestrator.storage.postgres.schema import NOT_OWNER, find_store, read_meta, table_names
 from raytx.orchestrator.storage.postgres.turn_function import Statement, TurnFunction
 from raytx.orchestrator.storage.tables import (
     Columns,
@@ -210,7 +210,7 @@ class PostgresTables(Tables, PostgresSql):
         self._function = TurnFunction(store.prefix, self._STATEMENTS)
         self._history = enter_history(connection)
         self._origin = connection.value(f"SELECT {ORIGIN}")
-        if replaced := replaced_tables(connection, store):
+        if replaced := replaced_tables(connection, store, table_names(connection)):
             raise self.damaged(f"tables were dropped or restored alone: {', '.join(replaced)}")
         with connection.driver.transaction():
             ((self.epoch, self.restarts),) = connection.rows(

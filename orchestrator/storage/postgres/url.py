@@ -19,10 +19,11 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 DEFAULT_SCHEMA: Final = "raytx"
 # In a directory: the URL of the deployment that it belongs to
 URL_FILE: Final = "database.url"
-# With or without the name of a driver, as SQLAlchemy has it
-_SCHEME = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/", re.IGNORECASE)
+# With or without the name of a driver, as SQLAlchemy has it; or libpq's other form, to refuse it
+_SCHEME = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/|(\w+=\S* +)+password=", re.IGNORECASE)
 _USER = re.compile(r"([^:/?]*)(?::([^/?]*))?@")
 _HOSTS = re.compile(r"((\[[^]]*]|[^:,/?\[]*)(:\d*)?(,|$))*")
+_OPTIONS = re.compile(r"([a-z_]+=[^&]*(&|$))*")
 _SCHEMA = re.compile(r"(?!pg_|public$)[a-z_][a-z0-9_]{0,62}")
 _SECRETS: Final = ("password", "sslpassword")
 
@@ -112,10 +113,14 @@ def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
         user, rest = f"{login[1]}@", rest[login.end() :]
         secrets = {"password": unquote(login[2])} if login[2] else {}
     address, _, query = rest.partition("?")
-    if "@" in address or not _HOSTS.fullmatch(address.partition("/")[0]):
+    if (
+        "@" in address
+        or not _OPTIONS.fullmatch(query)
+        or not _HOSTS.fullmatch(address.partition("/")[0])
+    ):
         raise _wrong(
-            "the URL is not postgresql://USER@HOST:PORT/DATABASE: write %2F for a / and %3F for "
-            "a ? in a password"
+            "the URL is not postgresql://USER@HOST:PORT/DATABASE: in a password write %2F for /, "
+            "%3F for ? and %26 for &"
         )
     schema, options = DEFAULT_SCHEMA, []
     for option in filter(None, query.split("&")):

@@ -25,6 +25,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, ParticipantSpec
 from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.telemetry.event_log import configure_logging
@@ -136,7 +137,9 @@ class Rig:
     def __init__(self, data_dir, **settings):
         self.data_dir, self.owner = data_dir, Owner()
         purse.gate, purse.asked = asyncio.Event(), 0
-        if not DataDirectory(data_dir).service_path("purse").exists():
+        if place_at(data_dir).is_shared:
+            place_at(data_dir).create_stores(["purse"])
+        elif not DataDirectory(data_dir).service_path("purse").exists():
             create_store(DataDirectory(data_dir).service_path("purse"), purse.name)
         spec = ParticipantSpec(
             "purse",
