@@ -168,7 +168,9 @@ class RemoteOwners:
         )
         by_shard: dict[int, list[Inquiry]] = {}
         for partition, shard in owners.items():
-            by_shard.setdefault(shard, []).extend(by_partition[partition])
+            # After a failover of the database it has no owner until its shard has restarted
+            if shard >= 0:
+                by_shard.setdefault(shard, []).extend(by_partition[partition])
         answers = await _answered(
             {shard: self._inquire(shard, batch) for shard, batch in by_shard.items()}, silent
         )

@@ -137,3 +137,13 @@ async def test_a_shard_that_is_stopped_does_not_keep_the_others_for_long(monkeyp
     async with asyncio.timeout(5):
         (command,) = await RemoteOwners(port).ask([inquiry(0), inquiry(1)])
     assert partition_of(command.transaction) == 0
+
+
+async def test_no_shard_is_asked_for_a_partition_without_an_owner():
+    def port(actor, _method):
+        assert actor == "log"
+        return SimpleNamespace(
+            call=lambda _: asyncio.sleep(0, msgspec.msgpack.encode({"shard": -1}))
+        )
+
+    assert await RemoteOwners(port).ask([inquiry(0)]) == []
