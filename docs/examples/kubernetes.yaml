@@ -4,7 +4,7 @@ kind: Secret
 metadata:
   name: orders
 stringData:
-  RAYTX_DATA: postgresql://raytx:change-me@postgres/orders
+  RAYTX_DATA: postgresql://shop:change-me@postgres/orders
   RAY_AUTH_MODE: token
   RAY_AUTH_TOKEN: change-me  # openssl rand -hex 32
 ---

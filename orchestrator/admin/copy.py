@@ -10,11 +10,12 @@ import msgspec
 
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.new_directory import checked_target, draft_of
-from raytx.orchestrator.deploy.code_copy import FOLDER
+from raytx.orchestrator.deploy.code_copy import FOLDER, fetch_code, pack_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import NEXT_SAMPLE, WEBHOOKS, Place, stopped
+from raytx.orchestrator.storage.place import NEXT_SAMPLE, WEBHOOKS, Place, of_copy
 from raytx.orchestrator.storage.tables import LOG_KIND
 from raytx.orchestrator.transaction_log.reader import LogReader, Position
 
@@ -58,6 +59,8 @@ def copy_deployment(
             ErrorCode.DATA_DIR,
             f"TO: {target.data} has a deployment already: name a new directory or ?schema=NAME",
         )
+    if not target.is_shared:
+        refuse_own_tables(app.services, "it cannot move into a directory: name a URL as TO")
     with ExitStack() as stack:
         stack.callback(source.lock().release)
         draft = stack.enter_context(_draft(source, target))
@@ -81,10 +84,8 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
         log = LogReader(snapshots[LOG_KIND])
     try:
         if record is not None:
-            target.write_record(stopped(record))
-            code, copy = (place.path / FOLDER / record.code for place in (source, target))
-            if record.code and code.is_dir() and not copy.exists():
-                shutil.copytree(code, copy, symlinks=True)
+            target.write_record(of_copy(record))
+            _copy_code(source, target, record.code)
         if webhooks is not None and webhooks["log"] == log.uuid:
             sent = log.resume(Position(webhooks.get("history", 0), webhooks["sequence"]))
             target.write_note(
@@ -96,6 +97,15 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
     except BaseException:
         target.unload()
         raise
+
+
+def _copy_code(source: Place, target: Place, digest: str) -> None:
+    code = fetch_code(source, digest)
+    if code is None:
+        return
+    target.store_code(digest, pack_code(source.path, code))
+    if not (copy := target.path / FOLDER / digest).exists():
+        shutil.copytree(source.path / FOLDER / digest, copy, symlinks=True)
 
 
 @contextmanager

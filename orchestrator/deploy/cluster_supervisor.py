@@ -323,6 +323,9 @@ class _Supervisor:
 
     def _stop(self, record: DeploymentRecord) -> None:
         kill_actors(record.namespace, actor_names(record))
+        # Ray cannot end an actor on a node that is cut off from it
+        with suppress(IndefiniteError):
+            self._place.end_run(record.services)
         self._place.write_record(stopped(record))
         log_event("stopped", status="stopped")
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-import uuid
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,7 +24,6 @@ from raytx.orchestrator.storage.postgres.lease import (
     send_request,
 )
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
-from raytx.orchestrator.storage.tables import StoreError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -102,18 +100,11 @@ def _wait(place: PostgresPlace, is_done: Callable[[LeaseState], bool], wait_s: f
     return state
 
 
-def _fence(place: Place, record: DeploymentRecord) -> None:
-    """Take the lease away, and open every store for a run without actors."""
+def _fence(place: PostgresPlace, record: DeploymentRecord) -> None:
+    """Take the lease away, and the stores from the actors."""
     # It counts as running until that is done, so that a command that failed can be repeated
     place.write_record(record)
-    place.begin_run(run := uuid.uuid4().hex)
-    try:
-        for service in ("", *record.services):
-            # No actor can open a damaged store either
-            with suppress(DefiniteError):
-                (place.open_service(service, run) if service else place.open_log(run)).close()
-    except StoreError as error:
-        raise IndefiniteError(ErrorCode.UNREACHABLE, f"{error}: repeat `raytx down`") from error
+    place.end_run(record.services)
     place.write_record(stopped(record))
 
 

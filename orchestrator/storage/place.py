@@ -150,6 +150,11 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
     )
 
 
+def of_copy(record: DeploymentRecord) -> DeploymentRecord:
+    """The record in a copy of the data: the original's actors are not for it to use or to end."""
+    return msgspec.structs.replace(stopped(record), namespace="")
+
+
 def starting_again(record: DeploymentRecord) -> DeploymentRecord:
     """The record of a deployment that is about to start again in the same process."""
     return msgspec.structs.replace(stopped(record), state="starting")
@@ -269,6 +274,9 @@ class Place(ABC):
 
     def release(self) -> None:  # noqa: B027 - as above
         """End `hold`."""
+
+    def store_code(self, digest: str, archive: bytes) -> None:  # noqa: B027 - for shared places
+        """Store a packed copy of the app's code for other machines."""
 
     def code_archive(self, digest: str) -> bytes | None:  # noqa: ARG002 - for shared places
         """The packed copy of an app's code that another machine has stored here."""

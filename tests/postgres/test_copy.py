@@ -1,16 +1,20 @@
 """`raytx copy` takes a deployment into PostgreSQL and back, whole or not at all."""
 
 import json
+import shutil
 import sqlite3
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.backup import back_up
+from raytx.orchestrator.deploy.code_copy import CodeCopier, read_code
+from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.storage.postgres import loading
@@ -99,3 +103,16 @@ def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
     report = audit(tmp_path / "backup", app)
     assert (report.ok, report.committed) == (True, 1)
     assert audit(postgres_url, app).committed == 6
+
+
+def test_code_travels_with_the_data_and_the_names_of_actors_do_not(tmp_path, postgres_url):
+    source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
+    with closing(CodeCopier(source.path, "release.lending:app", import_path())) as copier:
+        code = copier.wait()
+    source.write_record(replace(source.record(), code=code.digest))
+    assert copy(source.data, target.data)[0] == 0
+    # As on another machine
+    shutil.rmtree(target.path)
+    back_up(place_at(postgres_url), tmp_path / "backup", lambda *_: None)
+    assert read_code(tmp_path / "backup", code.digest) == code
+    assert place_at(tmp_path / "backup").record().namespace == ""

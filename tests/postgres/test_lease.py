@@ -173,3 +173,17 @@ def test_a_working_dir_that_is_too_large_is_refused(place, tmp_path: Path) -> No
         file.truncate(code_copy.BYTES_MAX + 1)
     with pytest.raises(DefiniteError, match=r"--working-dir: .* more than 64 MiB"):
         code_copy.copy_code(place.path, app, str(tmp_path))
+
+
+def test_a_clone_of_the_database_does_not_lead_to_the_deployment_that_runs(postgres) -> None:
+    postgres.sql("CREATE DATABASE live")
+    live, clone = (
+        place_at(postgres.url.replace("/postgres?", f"/{name}?")) for name in ("live", "clone")
+    )
+    live.create_stores(())
+    live.write_record(replace(RECORD, on_cluster=True))
+    postgres.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'live'")
+    postgres.sql("CREATE DATABASE clone TEMPLATE live")
+    assert place_at(f"{live.data}&port=5432").running().namespace == RECORD.namespace
+    assert clone.running() is None
+    assert (clone.record().app, clone.record().namespace) == (RECORD.app, "")

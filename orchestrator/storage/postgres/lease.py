@@ -5,6 +5,8 @@ Each renewal writes record and run again, so a failover cannot lose them. The le
 supervisors from fighting; the books do not depend on it, since the stores have their claims.
 """
 
+# ruff: noqa: S608 - statements are made of constants
+
 from __future__ import annotations
 
 import threading
@@ -15,7 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.place import DeploymentRecord, of_copy
+from raytx.orchestrator.storage.postgres.histories import ORIGIN
 from raytx.orchestrator.storage.postgres.schema import read_catalog
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
@@ -34,14 +37,19 @@ POLL_S = 0.25
 STOP: Final = "stop"
 # By the clock too: a failover may have lost the newest term
 _NEXT_TERM: Final = "term = greatest(term + 1, (extract(epoch FROM now()) * 1000)::bigint)"
-_READ: Final = (
-    "SELECT record, holder, term, renewals, extract(epoch FROM now() - renewed)::float8, request "
-    "FROM deployment"
-)
+# A record counts in the database that it was written to, and under its writer's URL, which
+# outlasts a failover. Anywhere else it is in a clone, and names the actors of the original.
+_HERE: Final = f"{ORIGIN} || '/' || current_database()"
+_READ: Final = f"""
+SELECT url = ? OR origin = {_HERE}, record, holder, term, renewals,
+    extract(epoch FROM now() - renewed)::float8, request
+FROM deployment"""
 # An unchanged record keeps its stored value, which is not written again
-_RENEW: Final = """
+_RENEW: Final = f"""
 UPDATE deployment SET term = $1, holder = $2, renewals = renewals + 1, renewed = now(),
     record = CASE WHEN $3 IN ('', record) THEN record ELSE $3 END,
+    url = CASE WHEN $3 = '' THEN url ELSE $6 END,
+    origin = CASE WHEN $3 = '' THEN origin ELSE {_HERE} END,
     run = CASE WHEN $4 = '' THEN run ELSE $4 END,
     request = CASE WHEN request = $5 THEN '' ELSE request END
 WHERE term <= $1 RETURNING request"""
@@ -77,9 +85,10 @@ def read_lease(url: DatabaseUrl) -> LeaseState:
     with borrowed(url) as connection:
         if not read_catalog(connection, url):
             return LeaseState()
-        ((record, holder, *rest),) = connection.rows(_READ)
+        ((is_here, text, holder, *rest),) = connection.rows(_READ, [url.text])
+    record = msgspec.json.decode(text, type=DeploymentRecord) if text else None
     return LeaseState(
-        msgspec.json.decode(record, type=DeploymentRecord) if record else None,
+        record if record is None or is_here else of_copy(record),
         msgspec.json.decode(holder, type=ProcessId) if holder else None,
         *rest,
     )
@@ -95,8 +104,9 @@ def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:
     """Write the record without the lease, which its holder loses."""
     with borrowed(url) as connection:
         connection.rows(
-            f"UPDATE deployment SET {_NEXT_TERM}, holder = '', record = ?",  # noqa: S608 - a constant
-            [_json(record)],
+            f"UPDATE deployment SET {_NEXT_TERM}, holder = '', record = ?, url = ?, "
+            f"origin = {_HERE}",
+            [_json(record), url.text],
         )
 
 
@@ -143,7 +153,7 @@ class Lease:
         is_open = state.record is not None and state.record.on_cluster
         with borrowed(self._url) as connection:
             taken = connection.rows(
-                f"UPDATE deployment SET {_NEXT_TERM}, holder = ?, renewed = now(), "  # noqa: S608 - a constant
+                f"UPDATE deployment SET {_NEXT_TERM}, holder = ?, renewed = now(), "
                 "request = CASE WHEN ? THEN request ELSE '' END "
                 "WHERE term = ? AND renewals = ? RETURNING term, request",
                 [self._holder, is_open, *seen],
@@ -208,7 +218,7 @@ class Lease:
     def _renew(self, values: list[object], changes: int) -> None:
         began_s = time.monotonic()
         with borrowed(self._url) as connection:
-            rows = connection.rows(_RENEW, values)
+            rows = connection.rows(_RENEW, [*values, self._url.text])
         with self._changed:
             if rows:
                 self.request, self._written, self._renewed_s = rows[0][0], changes, began_s

@@ -5,8 +5,9 @@
 from __future__ import annotations
 
 import time
+import uuid
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import msgspec
@@ -43,7 +44,13 @@ from raytx.orchestrator.storage.postgres.snapshot import (
 )
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import is_alive, this_process
-from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
+from raytx.orchestrator.storage.tables import (
+    LOG_KIND,
+    Snapshot,
+    StoreError,
+    service_kind,
+    service_of,
+)
 
 # How long a supervisor waits until the database has its record, and a new run
 WRITE_S_MAX, BEGIN_S_MAX = 2.0, 30.0
@@ -139,6 +146,17 @@ class PostgresPlace(Place):
         elif not self.lease.write(BEGIN_S_MAX, run=run):
             why = "another supervisor has taken over" if self.lease.is_lost else "no answer"
             raise IndefiniteError(ErrorCode.UNREACHABLE, f"{self.data}: no run can begin: {why}")
+
+    def end_run(self, services: Iterable[str]) -> None:
+        """Open every store for a run without actors, so that none that is left can write."""
+        self.begin_run(run := uuid.uuid4().hex)
+        try:
+            for service in ("", *services):
+                # No actor can open a damaged store either
+                with suppress(DefiniteError):
+                    (self.open_service(service, run) if service else self.open_log(run)).close()
+        except StoreError as error:
+            raise IndefiniteError(ErrorCode.UNREACHABLE, f"{error}: repeat `raytx down`") from error
 
     def hold(self, must_stop: Callable[[], None]) -> None:
         if not self.exists():

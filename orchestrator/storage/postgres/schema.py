@@ -42,6 +42,8 @@ CREATE TABLE deployment (
     schema {_NUMBER},
     run {_TEXT} DEFAULT '',  -- only its actors may open a store; '' = any
     record {_TEXT} DEFAULT '',  -- JSON; this column and those below: see lease.py
+    url {_TEXT} DEFAULT '',
+    origin {_TEXT} DEFAULT '',
     holder {_TEXT} DEFAULT '',
     term {_NUMBER} DEFAULT 0,
     renewals {_NUMBER} DEFAULT 0,
