@@ -224,7 +224,7 @@ def _find(table: Table, form: TableFormat) -> _Columns:
         )
     )
     if not body:
-        raise TableError(
+        raise _UnfitError(
             f"row {table.head[-1].line}: {table.head[-1].problem or 'it has no time in it'}"
         )
     if len(body[0].cells) == len(names) + 1 and table.separator != "," and counts_up(body):

@@ -233,3 +233,9 @@ def test_the_first_column_is_the_time_as_ever_if_it_can_be_and_that_is_told(tmp_
         0.0,
         2.0,
     ]
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
+def test_quotes_that_fit_no_other_separator_do_not_refuse_the_file(tmp_path, separator):
+    text = 'second~requests\n0.5~1\n600.5~1\n"1200.5"~1\n"1800.5"~1\n'.replace("~", separator)
+    assert len(seconds(read_arrivals(save(tmp_path, text)))) == 4
