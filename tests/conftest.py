@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 import gc
+import os
+import site
 from collections.abc import Callable, Generator
 from pathlib import Path
 
 import pytest
 
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
-from postgres_fixtures import postgres, postgres_installed, postgres_url, state_home  # noqa: F401 - fixtures
+from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.orchestrator.testing.simulation.failure_catalogue import ROWS, Made
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
 
@@ -51,6 +53,22 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
+    """A home directory for the run, so that deployments and Ray leave the user's alone."""
+    path = tmp_path_factory.mktemp("home")
+    # Without it, Ray's dashboard asks the metadata addresses of cloud providers
+    (path / "ray_bootstrap_config.yaml").write_text("{}")
+    with pytest.MonkeyPatch.context() as changed:
+        changed.setenv("PYTHONUSERBASE", site.getuserbase())
+        changed.setenv(
+            "XDG_CACHE_HOME", os.environ.get("XDG_CACHE_HOME") or f"{Path.home()}/.cache"
+        )
+        changed.setenv("XDG_STATE_HOME", str(path / "state"))
+        changed.setenv("HOME", str(path))
+        yield
 
 
 @pytest.fixture

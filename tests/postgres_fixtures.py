@@ -11,14 +11,6 @@ import pytest
 from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
 
 
-@pytest.fixture(scope="session", autouse=True)
-def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Keep the directories of deployments in PostgreSQL out of the user's home."""
-    with pytest.MonkeyPatch.context() as changed:
-        changed.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
-        yield
-
-
 @pytest.fixture(scope="session")
 def postgres_installed() -> None:
     """The README's commands need no server; CI installs one, so there its absence is a failure."""
