@@ -107,6 +107,7 @@ class SimulatedLog(SimulatedProcess):
         if self.cluster.stores.cannot_write(self.role):
             self.after(100, self._commit)
             return
+        self._purge()
         waiting, self._waiting = self._waiting, []
         for message in [m for m in waiting if m.method == "take"]:
             request = _TAKE.decode(message.body)
@@ -115,7 +116,6 @@ class SimulatedLog(SimulatedProcess):
             self._read_contents()
             self.answer(message, encode(reply))
         self._append([m for m in waiting if m.method == "append"])
-        self._purge()
         self._busy = False
         self._schedule_commit()
 
@@ -143,9 +143,12 @@ class SimulatedLog(SimulatedProcess):
 
     def _purge(self) -> None:
         """Purge as soon as something has expired: the protocol must not rely on a delay."""
-        if self.contents.expired(self._log.watermark_ms):
+        now_ms = self.cluster.wall_ms
+        if self.contents.expired(now_ms - self.cluster.options.retention_ms):
             with suppress(StoreFullError):
-                self._log.purge(self.cluster.wall_ms, PURGE_MAX)
+                # The first turn makes the watermark durable by which the second one deletes.
+                self._log.purge(now_ms, PURGE_MAX)
+                self._log.purge(now_ms, PURGE_MAX)
             self._read_contents()
 
     def _read_contents(self) -> None:
