@@ -25,6 +25,8 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.values.codec import stored_reader
 
+OWN_TABLES = "its state is in tables of its own, which only its audit checks"
+
 
 class _Transition(NamedTuple):
     """One step of a row: the first (prepare or perform) or the last (commit or rollback)."""
@@ -54,9 +56,7 @@ def check_replay(
     for name, ledger in ledgers.items():
         service = app.by_service[name]
         if service.has_own_tables:
-            report.left_out.append(
-                f"replay of {name}: its state is in tables of its own, which only its audit checks"
-            )
+            report.left_out.append(f"replay of {name}: {OWN_TABLES}")
         elif not isinstance(service, Service) or any(
             operation.asks for operation in service.bound.values()
         ):

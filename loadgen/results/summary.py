@@ -13,6 +13,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from raytx.loadgen.chaos.during_load import ChaosSummary
+from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant
 from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.loadgen.clients.measurements import Counts, Tally
@@ -323,7 +324,10 @@ class Summary:
         counts = self.check.counts
         reads = f", {counts['reads']:,} reads" if counts["reads"] else ""
         over = f"{counts['operations']:,} operations{reads}"
-        return f"[bold green]history ok[/bold green]: {len(Invariant)} invariants over {over}"
+        head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants over {over}"
+        # No run ever checks these, however short it is
+        never = [text for text in self.check.left_out if text.endswith(OWN_TABLES)]
+        return "\n".join([head, *(f"[dim]not checked: {text}[/dim]" for text in never)])
 
     def _wrong_outcomes(self) -> list[Findings]:
         return [
