@@ -136,8 +136,11 @@ class AsyncCalls:
             returned = None if result is None else operation.read_result(result)
             run = partial(operation.inquire, command, request, returned)
             if undoes_unknown(command, result):
-                await self._undo_early(key, operation, command, run)
-            found = await self._run(operation, command, run)
+                found = await self._undo_unknown(key, operation, command, run)
+            else:
+                begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
+                async with self._new_turns if begins else nullcontext(), self._turns:
+                    found = await self._run(operation, command, run)
         except BaseException as error:
             # Raised by the app's code: the attempt counts as a failure that may pass
             if isinstance(error, asyncio.CancelledError):
@@ -168,15 +171,13 @@ class AsyncCalls:
     async def _run(
         self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
     ) -> Any:
-        limit = asyncio.timeout(operation.call_ms_max / 1_000)
-        begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
-        async with self._new_turns if begins else nullcontext(), self._turns:
-            try:
-                async with limit:
-                    return await self._thread.run(run)
-            except TimeoutError:
-                if not limit.expired():
-                    raise
+        """Make a call that has its turn: the wait for the turn is no part of its time."""
+        try:
+            async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
+                return await self._thread.run(run)
+        except TimeoutError:
+            if not limit.expired():
+                raise
         part = command.kind.name.lower() if operation.is_async else "ask"
         blocked = await self._thread.blocked_at()
         raise _TooLongError(
@@ -184,23 +185,28 @@ class AsyncCalls:
             f"{blocked and f'; {blocked}, blocks all calls of the service'}"
         )
 
-    async def _undo_early(
+    async def _undo_unknown(
         self,
         key: Key,
         operation: Operation,
         command: Command,
         run: Callable[[], Coroutine[Any, Any, Any]],
-    ) -> None:
-        """Undo at once what a prepare may have done, and return when the rollback can be final.
+    ) -> Any:
+        """Undo what a prepare may have done, and return the answer of the call that is final.
 
         A request of the prepare may still be under way, and take effect after it was undone. So it
         has to be undone again when the last one must have arrived.
         """
         time_s = asyncio.get_running_loop().time
         settled_s = self._settled_s.setdefault(key, time_s() + operation.call_ms_max / 1_000)
-        if time_s() < settled_s:
-            await self._run(operation, command, run)
-            await asyncio.sleep(settled_s - time_s())
+        async with self._turns:
+            is_final = time_s() >= settled_s
+            found = await self._run(operation, command, run)
+        if is_final:
+            return found
+        await asyncio.sleep(settled_s - time_s())
+        async with self._turns:
+            return await self._run(operation, command, run)
 
     def _failed(self, key: Key, command: Command, error: BaseException, known: str) -> None:
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)

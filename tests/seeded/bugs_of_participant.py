@@ -363,7 +363,7 @@ PROVIDERS: Final = (
         "an unknown effect is undone once",
         "an authorization that arrives after its void is held for ever",
         "50c",
-        (Edit(f"{_CALLS}._undo_early", "if time_s() < settled_s:", "if False:"),),
+        (Edit(f"{_CALLS}._undo_unknown", "if is_final:", "if True:"),),
         "purchase",
     ),
     Bug(

@@ -36,7 +36,8 @@ def test_nothing_is_left_at_a_provider() -> None:
 _call_of = Call.of
 
 
-async def _nothing(*_: object) -> None: ...
+async def _undo_once(self, _key, *call):
+    return await self._run(*call)
 
 
 def _without_call(self, work, row, batch):
@@ -47,7 +48,7 @@ def _without_call(self, work, row, batch):
     ("owner", "name", "wrong"),
     [
         # A request that arrives after its void holds the money for ever
-        (AsyncCalls, "_undo_early", _nothing),
+        (AsyncCalls, "_undo_unknown", _undo_once),
         # The prepare goes on beside its rollback
         (OutsideCalls, "is_superseded", lambda *_: False),
         # All rollbacks have one idempotency key, so that a provider ignores the second

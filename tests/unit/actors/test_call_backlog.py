@@ -1,0 +1,84 @@
+"""More calls than turns: a backlog drains without a call that is wasted."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from pydantic import BaseModel
+
+from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.call_thread import CallsOnSameLoop
+from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.service import Call, Service
+from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.core.messages import Command, Kind
+from raytx.orchestrator.core.saga import encode_plain
+
+STEPS, TURNS = 200, 4
+
+
+class Nothing(BaseModel):
+    pass
+
+
+class Slow(Service):
+    """Each call takes a second; `began_s` has the times of the calls by step."""
+
+    name = "slow"
+    call_ms_max = 2_500
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.began_s: dict[str, list[float]] = {}
+
+    async def prepare_hold(self, call: Call, request: Nothing) -> Nothing:
+        self.began_s.setdefault(call.key, []).append(asyncio.get_running_loop().time())
+        return await asyncio.sleep(1, request)
+
+    async def commit_hold(self, call: Call, request: Nothing, result: Nothing) -> None:
+        await self.prepare_hold(call, request)
+
+    async def rollback_hold(self, call: Call, request: Nothing, result: Nothing | None) -> None:
+        await self.prepare_hold(call, request)
+
+
+def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
+    """Start all steps at once, of which none may fail; returns when the calls of each began."""
+    service, answered, failed = Slow(), [], []
+
+    async def run() -> None:
+        calls = AsyncCalls(
+            "slow",
+            service.bound,
+            answered.extend,
+            failed.extend,
+            failed.append,
+            thread=CallsOnSameLoop(),
+            provider=Provider("slow", BreakerPolicy()),
+            at_once_max=TURNS,
+        )
+        for number in range(STEPS):
+            command = Command(f"t{number}", "step", kind, 1, 1, "hold", encode_plain({}))
+            calls.start(Work(command, "shard", result=result))
+        await asyncio.gather(*calls.tasks())
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(run())
+    assert (len(answered), len(failed)) == (STEPS, 0)
+    return list(service.began_s.values())
+
+
+@pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK])
+def test_the_wait_for_a_turn_is_no_part_of_the_time_of_a_call(kind: Kind) -> None:
+    began_s = drain(kind, None if kind is Kind.PREPARE else encode_plain({}))
+    assert sum(map(len, began_s)) == STEPS
+
+
+def test_an_unknown_effect_is_undone_twice_only_if_the_first_call_began_too_early() -> None:
+    began_s = drain(Kind.ROLLBACK, None)
+    # Those that began after 0, 1 and 2 s
+    assert sum(map(len, began_s)) == STEPS + 3 * TURNS
+    assert min(times[-1] for times in began_s) >= began_s[0][0] + Slow.call_ms_max / 1_000
