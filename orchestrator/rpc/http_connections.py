@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import deque
+from contextlib import aclosing
+from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
@@ -11,9 +15,11 @@ from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 
     import httpx2
+
+    _Sender = Callable[[httpx2.Request], Awaitable["HttpAnswer"]]
 
 # How long a connection may take, in seconds
 CONNECT_S_MAX = 5.0
@@ -76,42 +82,76 @@ class Connections:
             content=body,
             extensions={"timeout": timeout.as_dict()},
         )
-        response = await (await self._transport()).handle_async_request(request)
-        content = bytearray()
-        try:
-            async for part in response.stream:  # type: ignore[union-attr]
-                content += part
-                if len(content) > RESULT_BYTES_MAX:
-                    break
-        finally:
-            await response.aclose()
-        return HttpAnswer(
-            response.status_code, response.headers.get("Retry-After", ""), bytes(content)
-        )
+        return await (await self._sender())(request)
 
-    async def _transport(self) -> httpx2.AsyncBaseTransport:
-        """The transport of the running event loop: connections cannot change their loop."""
+    async def _sender(self) -> _Sender:
+        """The sender of the running event loop: connections cannot change their loop."""
         loop = asyncio.get_running_loop()
         if self._open is None or self._open.loop is not loop:
-            transports = self._transports()
-            self._open = _Open(loop, await anext(transports), transports)
-        return self._open.transport
+            senders = self._senders()
+            self._open = _Open(loop, await anext(senders), senders)
+        return self._open.sender
 
-    async def _transports(self) -> AsyncGenerator[httpx2.AsyncBaseTransport]:
-        """Yield one transport; `asyncio.run` ends generators, which closes the connections."""
+    async def _senders(self) -> AsyncGenerator[_Sender]:
+        """Yield one sender; `asyncio.run` ends generators, which closes the connections."""
+        if self._given is None:
+            async with aclosing(_Pool(self._url)) as pool:
+                yield pool.exchange
+        else:
+            async with self._given:
+                yield partial(_exchange, self._given)
+
+
+class _Pool:
+    """Transports of one connection each; a request takes the one that was used last.
+
+    A single transport would go through all its connections twice for each request. The setting
+    `outside_calls_max` limits their number.
+    """
+
+    def __init__(self, url: str) -> None:
         import httpx2  # noqa: PLC0415 - as above
 
-        transport = self._given
-        if transport is None:
-            is_secure = urlsplit(self._url).scheme == "https"
-            transport = httpx2.AsyncHTTPTransport(
-                # To read the certificates takes a while, and http needs none
-                verify=is_secure or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-                # Calls are limited by the setting `outside_calls_max`
-                limits=httpx2.Limits(keepalive_expiry=IDLE_S_MAX),
-            )
-        async with transport:
-            yield transport
+        # To read the certificates takes a while, and http needs none
+        is_secure = urlsplit(url).scheme == "https"
+        tls = httpx2.create_ssl_context() if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        limits = httpx2.Limits(keepalive_expiry=IDLE_S_MAX)
+        self._make = partial(httpx2.AsyncHTTPTransport, verify=tls, limits=limits)
+        self._all: set[httpx2.AsyncBaseTransport] = set()
+        # With the time since which each is idle, the oldest first
+        self._idle: deque[tuple[float, httpx2.AsyncBaseTransport]] = deque()
+
+    async def exchange(self, request: httpx2.Request) -> HttpAnswer:
+        """Send a request on a connection that no other request uses."""
+        while self._idle and monotonic() - self._idle[0][0] > IDLE_S_MAX:
+            _, expired = self._idle.popleft()
+            self._all.discard(expired)
+            await expired.aclose()
+        transport = self._idle.pop()[1] if self._idle else self._make()
+        self._all.add(transport)
+        try:
+            return await _exchange(transport, request)
+        finally:
+            # A transport replaces a connection that broke
+            self._idle.append((monotonic(), transport))
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        while self._all:
+            await self._all.pop().aclose()
+
+
+async def _exchange(transport: httpx2.AsyncBaseTransport, request: httpx2.Request) -> HttpAnswer:
+    response = await transport.handle_async_request(request)
+    content = bytearray()
+    try:
+        async for part in response.stream:  # type: ignore[union-attr]
+            content += part
+            if len(content) > RESULT_BYTES_MAX:
+                break
+    finally:
+        await response.aclose()
+    return HttpAnswer(response.status_code, response.headers.get("Retry-After", ""), bytes(content))
 
 
 class HttpAnswer(NamedTuple):
@@ -123,8 +163,8 @@ class HttpAnswer(NamedTuple):
 
 
 class _Open(NamedTuple):
-    """A transport in use, and the generator that keeps it open."""
+    """A sender in use, and the generator that keeps its connections open."""
 
     loop: asyncio.AbstractEventLoop
-    transport: httpx2.AsyncBaseTransport
-    transports: AsyncGenerator[httpx2.AsyncBaseTransport]
+    sender: _Sender
+    senders: AsyncGenerator[_Sender]
