@@ -18,6 +18,7 @@ from pathlib import Path
 
 import psutil
 
+from raytx.actors.service import Service
 from raytx.loadgen.chaos.disk_faults import small_disk
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import InjectedFault
@@ -30,7 +31,7 @@ from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 
@@ -237,7 +238,10 @@ class Campaign:
         )
         terminal_s = self._wait_until_ended()
         result = CampaignResult(
-            terminal_s, time.monotonic() - self._began_s, failures=self._failures
+            terminal_s,
+            time.monotonic() - self._began_s,
+            failures=self._failures,
+            terminal_s_max=terminal_s_max(self._app),
         )
         result.checks["online audit"] = audit(self.deployed.place.path, self._app)
         self.close()
@@ -248,7 +252,7 @@ class Campaign:
             aborts_min=limits.aborts_min,
             recoveries_min=limits.recoveries_min,
             duplicates_min=limits.duplicates_min,
-            settle_ms=round(TERMINAL_S_MAX * 1_000),
+            settle_ms=round(result.terminal_s_max * 1_000),
             caps={"rss_mb:*": RSS_MB_MAX},
         )
         history = read_history(sorted(self._histories.glob("*.jsonl")))
@@ -273,6 +277,21 @@ class Campaign:
         if not self.load.wait_drained(DRAIN_S_MAX):
             self._failures.append("the load driver did not get every outcome")
         return took_s
+
+
+def terminal_s_max(app: App) -> float:
+    """Return how long after the last fault a transaction may still be open.
+
+    The rollback of an unknown effect at a provider waits for its service's `call_ms_max`.
+    """
+    waits_ms = [
+        operation.call_ms_max
+        for service in app.services
+        if isinstance(service, Service)
+        for operation in service.bound.values()
+        if operation.is_async and operation.prepares
+    ]
+    return TERMINAL_S_MAX + max(waits_ms, default=0) / 1_000
 
 
 @contextmanager

@@ -10,10 +10,11 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from raytx.loadgen.chaos.workload import OutcomeCounts
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.processes import ProcessId, identify
 
@@ -58,8 +59,6 @@ class Progress:
 
     next: int = 0
     probe: int = 0
-    outcomes: dict[str, int] = field(default_factory=dict)
-    aborted_by_code: dict[str, int] = field(default_factory=dict)
     in_flight: int = 0
     repeated: int = 0
     cancelled: int = 0
@@ -87,7 +86,7 @@ class LoadProcess:
         self.starts = 0
         self.progress = Progress()
         self._past: Counter[str] = Counter()
-        self._past_codes: Counter[str] = Counter()
+        self._counts = OutcomeCounts(options.orders)
 
     def start(self) -> None:
         """Start the driver, or restart it where it ended, and wait until it places orders.
@@ -97,8 +96,6 @@ class LoadProcess:
         """
         self._close()
         last, self.progress = self.progress, Progress()
-        self._past.update(last.outcomes)
-        self._past_codes.update(last.aborted_by_code)
         self._past["repeated"] += last.repeated
         self._past["cancelled"] += last.cancelled
         self.progress.next, self.progress.probe = max(0, last.next - REPEATED), last.probe + 1
@@ -169,13 +166,13 @@ class LoadProcess:
         """Return the total number of outcomes, and of orders repeated or cancelled on purpose."""
         return (
             self._past
-            + Counter(self.progress.outcomes)
+            + self._counts.outcomes.copy()
             + Counter(repeated=self.progress.repeated, cancelled=self.progress.cancelled)
         )
 
     def aborted_by_code(self) -> Counter[str]:
         """Return the number of aborts by code, from all driver processes."""
-        return self._past_codes + Counter(self.progress.aborted_by_code)
+        return self._counts.aborted_by_code.copy()
 
     def close(self) -> None:
         """End the driver."""
@@ -214,6 +211,9 @@ class LoadProcess:
     def _listen(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
+            if not line.endswith(b"\n"):
+                # The driver was killed while it wrote
+                break
             message = json.loads(line)
             with self._changed:
                 if process is self._process:
@@ -231,6 +231,8 @@ class LoadProcess:
         elif "ray_killed" in message:
             self._ray_killed = message
         elif "next" in message:
+            for settled in message["settled"]:
+                self._counts.add(*settled)
             known = Progress.__dataclass_fields__
             self.progress = Progress(
                 **{name: value for name, value in message.items() if name in known}

@@ -116,14 +116,12 @@ class LoadWorker:
         self._send(resolved=kill.number, took_ms=round(took_ms, 3))
 
     def _progress(self, tally: Tally, in_flight: int) -> None:
-        outcomes = {kind.name: number for kind, number in self._feed.outcomes.items()}
         self._send(
             next=self._feed.next,
             probe=self._probes.taken,
-            outcomes=outcomes,
+            settled=self._feed.take_settled(),
             in_flight=in_flight,
             repeats=tally.repeats,
-            aborted_by_code=dict(self._feed.aborted_by_code),
             **self._port.counts,
         )
 

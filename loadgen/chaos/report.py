@@ -50,6 +50,7 @@ class CampaignResult:
         checks: results of audits and checks, by name.
         failures: other failures, for the user.
         counts: counts by name.
+        terminal_s_max: the limit of `terminal_s`.
     """
 
     terminal_s: float | None
@@ -57,6 +58,7 @@ class CampaignResult:
     checks: dict[str, Checked] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
+    terminal_s_max: float = TERMINAL_S_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,7 @@ class ChaosReport:
         checks: results of audits and checks, by name.
         counts: other counts.
         failures: other failures, for the user.
+        terminal_s_max: the limit of `terminal_s`.
     """
 
     seed: int
@@ -107,6 +110,7 @@ class ChaosReport:
     required: RequiredFaults
     counts: Mapping[str, int] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
+    terminal_s_max: float = TERMINAL_S_MAX
 
     @classmethod
     def of(cls, load: Load, result: CampaignResult, **more: Any) -> Self:
@@ -117,6 +121,7 @@ class ChaosReport:
             aborted_by_code=load.aborted_by_code(),
             starts=load.starts,
             terminal_s=result.terminal_s,
+            terminal_s_max=result.terminal_s_max,
             checks=result.checks,
             counts=result.counts,
             failures=result.failures,
@@ -141,10 +146,10 @@ class ChaosReport:
                 found.append(f"{name}: {check.to_json().get('violations')} violations")
         if self.terminal_s is None:
             found.append("transactions were still open long after the last fault")
-        elif self.terminal_s > TERMINAL_S_MAX:
+        elif self.terminal_s > self.terminal_s_max:
             found.append(
                 f"the last transaction ended {self.terminal_s:.1f} s after the last fault; "
-                f"at most {TERMINAL_S_MAX:.0f} s are allowed"
+                f"at most {self.terminal_s_max:.0f} s are allowed"
             )
         hung = [
             fault

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any
 
@@ -53,8 +53,7 @@ class EndlessFeed:
 
     def __init__(self, workload: Workload, first: int) -> None:
         self.next = first
-        self.outcomes: Counter[Answer] = Counter()
-        self.aborted_by_code: Counter[str] = Counter()
+        self._settled: deque[tuple[int, str, str]] = deque()
         self.draining = False
         self._workload, self._end = workload, workload.orders - PROBES
 
@@ -69,10 +68,34 @@ class EndlessFeed:
         """See `Feed.again`."""
         return self._workload.work(number)
 
-    def settle(self, number: int, answer: Answer, code: str) -> None:  # noqa: ARG002 - part of the port
+    def settle(self, number: int, answer: Answer, code: str) -> None:
         """See `Feed.settle`."""
+        self._settled.append((number, answer.name, code))
+
+    def take_settled(self) -> list[tuple[int, str, str]]:
+        """Return number, answer and code of the orders that were settled since the last call."""
+        return [self._settled.popleft() for _ in range(len(self._settled))]
+
+
+class OutcomeCounts:
+    """Counts the outcome of each order once, although a restarted driver repeats orders.
+
+    Args:
+        orders: how many there are at most.
+    """
+
+    def __init__(self, orders: int) -> None:
+        self.outcomes: Counter[str] = Counter()
+        self.aborted_by_code: Counter[str] = Counter()
+        self._has_outcome = bytearray(orders)
+
+    def add(self, number: int, answer: str, code: str) -> None:
+        """Count an entry of `EndlessFeed.take_settled`."""
+        if self._has_outcome[number]:
+            return
+        self._has_outcome[number] = Answer[answer] in (Answer.COMMITTED, Answer.ABORTED)
         self.outcomes[answer] += 1
-        if answer is Answer.ABORTED:
+        if Answer[answer] is Answer.ABORTED:
             self.aborted_by_code[code] += 1
 
 

@@ -18,6 +18,7 @@ from raytx.loadgen.chaos.run import ChaosOptions
 from raytx.loadgen.chaos.workload import (
     PROBES,
     EndlessFeed,
+    OutcomeCounts,
     Probes,
     make_workload,
     scarce_seed_inputs,
@@ -90,7 +91,16 @@ def test_a_feed_that_drains_gives_nothing_more(workload):
     feed.draining = True
     assert feed.take() is None
     feed.settle(0, Answer.ABORTED, "CODE")
-    assert (feed.outcomes[Answer.ABORTED], feed.aborted_by_code["CODE"]) == (1, 1)
+    assert [feed.take_settled(), feed.take_settled()] == [[(0, "ABORTED", "CODE")], []]
+
+
+def test_an_order_that_a_restarted_driver_repeats_counts_once():
+    counts = OutcomeCounts(50)
+    both = [(0, "COMMITTED", ""), (1, "ABORTED", "CODE")]
+    for settled in [*both, (49, "UNKNOWN", "E_PENDING"), *both, (49, "COMMITTED", "")]:
+        counts.add(*settled)
+    assert counts.outcomes == {"COMMITTED": 2, "ABORTED": 1, "UNKNOWN": 1}
+    assert counts.aborted_by_code == {"CODE": 1}
 
 
 def test_a_probe_is_an_order_that_nobody_else_places_and_fits_the_shard(workload):

@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from raytx.actors.shop import with_providers
+from raytx.loadgen.chaos.campaign import terminal_s_max
 from raytx.loadgen.chaos.fault_plan import Kind, make_plan
 from raytx.loadgen.chaos.inject import InjectedFault
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
@@ -13,6 +15,7 @@ from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults, spread
 from raytx.loadgen.chaos.run import ChaosOptions
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.runtime.app import load_app
 
 
 class Checking:
@@ -51,6 +54,13 @@ def test_a_good_run():
     assert plain["recovery_ms"]["log"] == {"n": 1, "median": 500.0, "p99": 500.0, "max": 500.0}
     assert plain["restart_ms"]["all"]["n"] == 1
     assert plain["orders_per_s"] == 10.0
+
+
+def test_the_time_to_end_includes_the_wait_for_an_unknown_effect():
+    assert terminal_s_max(load_app("raytx.actors.shop:app")) == 10
+    allowed_s = terminal_s_max(with_providers.app)
+    assert replace(GOOD, terminal_s=30.0, terminal_s_max=allowed_s).ok
+    assert not replace(GOOD, terminal_s=30.1, terminal_s_max=allowed_s).ok
 
 
 @pytest.mark.parametrize(
