@@ -171,11 +171,11 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.UNAVAILABLE: CatalogueEntry(
         "a service at which the saga prepares is known to be down (its circuit breaker is open), "
         "or PostgreSQL is away or full; this submit began nothing (an earlier one with the same "
-        "key may have)",
+        "key may have). As the code of an ABORTED outcome: a service's provider does not answer",
         True,
         "shard, client",
-        "wait `retry_after_ms`, then submit again with the same key; `raytx status` shows what is "
-        "wrong",
+        "wait `retry_after_ms`, then submit again with the same key (after ABORTED, with a new "
+        "one); `raytx status` shows what is wrong",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
         "the deadline passed before the transaction was decided; it was aborted",

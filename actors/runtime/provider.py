@@ -40,7 +40,7 @@ class Provider:
     """The provider that a service calls, with a circuit breaker of its own.
 
     The breaker opens when the calls of several transactions fail in a row because the provider
-    cannot be reached, takes too long or answers with a status of 500 or more. New transactions are
+    cannot be reached, takes too long or answers with a status of 500 or more. New prepares are
     refused then, except for a few that find out whether it answers again. Commits and rollbacks go
     on.
 
@@ -58,7 +58,7 @@ class Provider:
 
     @property
     def problem(self) -> str:
-        """Why new transactions are refused."""
+        """Why new prepares are refused."""
         return f"the provider of {self._service} does not answer: {self._breaker.last_error}"
 
     def may_begin(self) -> bool:
