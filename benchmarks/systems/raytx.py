@@ -31,7 +31,7 @@ from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import LogLevel, Settings
 from raytx.orchestrator.deploy.ray_head import wait_for_warm_workers
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore

@@ -21,16 +21,9 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.sqlite.database import refused
 from raytx.orchestrator.storage.sqlite.file_system import check_directory
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
 
 

@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 BUCKET_DIGITS = 10
 # Sorts after all hexadecimal digits: `x + AFTER_HEX` is above every id that begins with x.
 AFTER_HEX = "g"
+# Terms of the time index, beside those of sagas, codes and services.
+COMMITTED, ABORTED = "committed", "aborted"
+_KNOWN_MAX = 4_096
 _STORED = """
 SELECT t.txn, t.state, t.ended_ms, t.parked, t.recoveries, b.data, d.data
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
@@ -191,6 +194,54 @@ def stored_act(number: int, data: bytes) -> StoredAct:
     envelope = decode_record(data)
     assert isinstance(envelope.record, Act)
     return StoredAct(number, envelope.at_ms, envelope.record)
+
+
+class TimeIndex:
+    """Finds the new rows of `facets`, the index by saga, outcome, code and service.
+
+    A row for each transaction would make every append slower. So there is one for each term
+    ("saga shop", "code E_TIMEOUT") and each bucket of 256 ms in which any transaction has it.
+
+    It remembers what it has returned: after a failed commit or a purge, a new one must replace it.
+    """
+
+    def __init__(self) -> None:
+        # The last bucket of each term: most transactions are in the same one.
+        self._latest: dict[str, str] = {}
+        self._known: set[str] = set()
+        self._fresh: list[tuple[str, str]] = []
+
+    def add(self, term: str, transaction: str) -> None:
+        """Note that a transaction has a term."""
+        bucket = transaction[:BUCKET_DIGITS]
+        if self._latest.get(term) == bucket:
+            return
+        self._latest[term] = bucket
+        if bucket + term not in self._known:
+            self._known.add(bucket + term)
+            self._fresh.append((term, bucket))
+
+    def take_new(self) -> list[tuple[str, str]]:
+        """The entries that were added since the last call, as (term, bucket)."""
+        fresh, self._fresh = self._fresh, []
+        if len(self._known) > _KNOWN_MAX:
+            self._known.clear()
+        return fresh
+
+
+def saga_term(saga: str) -> str:
+    """The index term of a saga's transactions."""
+    return f"saga {saga}"
+
+
+def code_term(code: str) -> str:
+    """The index term of transactions that aborted with this code."""
+    return f"code {code}"
+
+
+def service_term(service: str) -> str:
+    """The index term of transactions that aborted at this service."""
+    return f"service {service}"
 
 
 def index_terms(sql: Sql, after: str = "", end: str = "~") -> Iterator[str]:

@@ -31,16 +31,17 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.log_rows import digest_of_key, encode_record
-from raytx.orchestrator.storage.tables import Columns, LogChanges, LogMemory, OpenTransaction
-from raytx.orchestrator.transaction_log.time_index import (
+from raytx.orchestrator.storage.log_rows import (
     ABORTED,
     COMMITTED,
     TimeIndex,
     code_term,
+    digest_of_key,
+    encode_record,
     saga_term,
     service_term,
 )
+from raytx.orchestrator.storage.tables import Columns, LogChanges, LogMemory, OpenTransaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

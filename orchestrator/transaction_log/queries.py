@@ -1,7 +1,8 @@
 """Find transactions in the log by state, saga, code, service, key and time, a page at a time.
 
 A query never reads all transactions. An index finds the candidates: the one of open transactions,
-of parked ones or of keys; otherwise the time index (`time_index.py`).
+of parked ones or of keys; otherwise the time index (`TimeIndex`), of which a search visits the
+buckets that have all its terms.
 """
 
 from __future__ import annotations
@@ -18,16 +19,19 @@ from raytx.orchestrator.core.ids import is_id, oldest_id
 from raytx.orchestrator.core.records import Parked, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import is_encodable
-from raytx.orchestrator.storage.log_rows import AFTER_HEX, BUCKET_DIGITS, bound_to, load_parked
-from raytx.orchestrator.storage.tables import Snapshot, Sql
-from raytx.orchestrator.transaction_log.time_index import (
+from raytx.orchestrator.storage.log_rows import (
     ABORTED,
+    AFTER_HEX,
+    BUCKET_DIGITS,
     COMMITTED,
-    buckets_with,
+    bound_to,
     code_term,
+    index_terms,
+    load_parked,
     saga_term,
     service_term,
 )
+from raytx.orchestrator.storage.tables import Snapshot, Sql
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -252,6 +256,45 @@ def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
         by_cause,
         len(parked) > PARKED_MAX,
     )
+
+
+def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> Iterator[str]:
+    """The time buckets that have all of these terms, the newest first.
+
+    It takes as many look-ups as the rarest term has buckets.
+
+    Args:
+        sql: reads the log.
+        terms: at least one.
+        newest: an id or its beginning: no bucket after its own.
+        oldest: an id or its beginning: no bucket before its own.
+    """
+    at = newest[:BUCKET_DIGITS].ljust(BUCKET_DIGITS, "f")
+    while True:
+        found = at
+        for term in terms:
+            bucket = sql.value(
+                "SELECT max(stretch) FROM facets WHERE facet = ? AND stretch <= ?", (term, found)
+            )
+            if bucket is None or bucket < oldest[:BUCKET_DIGITS]:
+                return
+            found = bucket
+        if found == at or len(terms) == 1:
+            yield found
+            if not int(found, 16):
+                return
+            found = f"{int(found, 16) - 1:0{BUCKET_DIGITS}x}"
+        at = found
+
+
+def names_seen(sql: Sql, kind: str) -> list[str]:
+    """All names of a kind that the log's transactions have.
+
+    Args:
+        sql: reads the log.
+        kind: "saga", "code" or "service".
+    """
+    return [term.removeprefix(f"{kind} ") for term in index_terms(sql, f"{kind} ", f"{kind}!")]
 
 
 def summary_of(row: Row, parked: list[Parked] | None = None) -> TransactionSummary:

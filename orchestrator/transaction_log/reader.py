@@ -38,9 +38,9 @@ from raytx.orchestrator.transaction_log.queries import (
     find,
     lookup,
     named,
+    names_seen,
     summary_of,
 )
-from raytx.orchestrator.transaction_log.time_index import names_seen
 from raytx.orchestrator.transaction_log.verify import problems
 
 if TYPE_CHECKING:

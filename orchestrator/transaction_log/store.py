@@ -25,6 +25,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
     encode,
 )
+from raytx.orchestrator.storage.log_rows import TimeIndex
 from raytx.orchestrator.storage.processes import boot_ms
 from raytx.orchestrator.storage.tables import (
     LogChanges,
@@ -36,7 +37,6 @@ from raytx.orchestrator.storage.tables import (
     SupersededError,
 )
 from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
-from raytx.orchestrator.transaction_log.time_index import TimeIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

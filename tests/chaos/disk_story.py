@@ -23,7 +23,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed
 from raytx.orchestrator.transaction_log.reader import LogReader
 from unit.storage.disk_bench import (

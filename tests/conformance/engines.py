@@ -11,16 +11,9 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 RUN = "run"

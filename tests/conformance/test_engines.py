@@ -104,7 +104,7 @@ BROKEN = [
     (run_log, f"{LOG}.expired", "one.ended_ms < watermark_ms", "True"),
     (run_log, f"{LOG}.expired", "txn < end", "False"),
     (run_log, "memory.tables:MemoryTables.confirm", "!= self.epoch", "< 0"),
-    (run_log, "sqlite.log_tables:SqliteLogTables._forget_buckets", "if not", "if one or not"),
+    (run_log, "sqlite.tables:SqliteLogTables._forget_buckets", "if not", "if one or not"),
     (run_service, f"{SERVICE}.write", "in changes.deleted", "in ()"),
     (run_service, f"{SERVICE}.write", "changes.epochs", "()"),
     (run_service, f"{SERVICE}.write", "+ changes.replaced", ""),

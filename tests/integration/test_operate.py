@@ -19,8 +19,7 @@ from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 

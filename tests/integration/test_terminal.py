@@ -12,7 +12,7 @@ from integration.shop import POOR, Shop, order
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.cli.top_snapshot import frame
 from raytx.orchestrator.cli.top_view import view
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
 
 

@@ -11,7 +11,8 @@ from chaos.disk_story import HOUR_MS, NOW, Lives, State, Story, states_of, with_
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import AppendRequest, Decision, Ended, EpochRecord, TakeRequest
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, SqliteLogTables
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore

@@ -16,11 +16,9 @@ from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 
 STOCK = 30
 TRANSACTIONS = 6

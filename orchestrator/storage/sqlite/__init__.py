@@ -1,6 +1,6 @@
 """The SQLite engine: one database file for the log, and one for each service.
 
-`log_tables.py` and `service_tables.py` implement the port, with what they share in `tables.py`.
+`tables.py` and `readers.py` implement the port over the tables of `schema.py`.
 `database.py` creates, opens, writes and reads a file. The other modules are parts of it:
 
 - `checkpoint.py`: when the write-ahead log is copied into the database.

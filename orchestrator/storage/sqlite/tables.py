@@ -1,45 +1,66 @@
-"""What the log's and the services' tables share on SQLite: turns, snapshots, the port's errors."""
+"""The port on SQLite: how the owners of the log and of a service write and purge their tables."""
 
 # ruff: noqa: D102 - the port explains the methods
 
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, ClassVar, Final
 
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.contents import chunks_of, meta_of
-from raytx.orchestrator.storage.sqlite.database import (
-    OwnedDatabase,
-    open_reader,
-    refuse_damaged,
-    refused,
+from raytx.orchestrator.storage.log_rows import (
+    AFTER_HEX,
+    BUCKET_DIGITS,
+    decode_record,
+    digest_of_key,
+    index_terms,
 )
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables, SqlServiceTables
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, refuse_damaged, refused
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
 from raytx.orchestrator.storage.sqlite.disk_failure import lacks_index
 from raytx.orchestrator.storage.sqlite.disk_full import RESERVED_BYTES, is_full, name_cause
+from raytx.orchestrator.storage.sqlite.migrations import Migration
+from raytx.orchestrator.storage.sqlite.schema import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.storage.tables import (
+    LEDGER_COLUMNS,
+    LOG_KIND,
+    OPEN_STATES,
+    PURGED,
     Columns,
+    LogChanges,
+    LogMemory,
+    ServiceChanges,
     Snapshot,
     Sql,
     StoreError,
     StoreFullError,
     SupersededError,
     Tables,
+    service_kind,
 )
 from raytx.orchestrator.telemetry.metrics import database_bytes
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from raytx.orchestrator.storage.sqlite.disk import Files
-    from raytx.orchestrator.storage.sqlite.migrations import Migration
-
-SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
+_SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 # Numbers of values in a statement: with few different ones, prepared statements are used again.
 _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1))
+_DECIDE = "UPDATE transactions SET state = ?, decided_sequence = ?, decided_ms = ?, attempts = ?"
+# Rows purged per batch, few enough not to delay it
+PURGE_ROWS_MAX = 256
+_ROW = f"INTO ledger ({LEDGER_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_PURGEABLE = (
+    "SELECT txn, step, state FROM ledger WHERE (txn, step) > (?, ?) AND txn < ? "
+    "ORDER BY txn, step LIMIT ?"
+)
+_START: Final = ("", "")
 
 
 class SqliteSql(Sql):
@@ -167,7 +188,7 @@ class SqliteTables(Tables):
         for table, rows in chunks_of(kind, snapshot):
             marks = ", ".join("?" * len(rows[0]))
             self._commit_rows(f"INSERT INTO {table.name} ({table.columns}) VALUES ({marks})", rows)  # noqa: S608 - constants
-        self._commit_rows(SET_META, list(meta_of(snapshot).items()))
+        self._commit_rows(_SET_META, list(meta_of(snapshot).items()))
 
     def _commit_rows(self, statement: str, rows: Sequence[Columns]) -> None:
         self.begin()
@@ -200,61 +221,195 @@ class SqliteTables(Tables):
             raise
 
 
-class SqliteSnapshot(SqliteSql, Snapshot):
-    """One snapshot of a database file; it takes no lock.
+class SqliteLogTables(SqliteTables, SqlLogTables):
+    """The log's database, open for its owner; arguments and errors as of `SqliteTables`."""
 
-    Args:
-        path: the database.
-        files: the disk.
+    _MIGRATIONS = LOG_MIGRATIONS
+    # SQLite prefers to read all transactions, which are in order, to sorting the few open ones.
+    _OPEN_HINT = "INDEXED BY transactions_open"
+    _STATEMENTS: ClassVar[Mapping[str, str]] = {
+        "records": "INSERT INTO records VALUES (?, ?, ?)",
+        "begun": "INSERT INTO transactions (txn, key, saga, version, business_key, partition, "
+        "began_ms, deadline_ms, begun_sequence) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        "keys": "INSERT INTO keys VALUES (?, ?)",
+        # A commit changes no indexed column, so that only the table is written.
+        "committed": f"{_DECIDE} WHERE txn = ?",
+        "aborted": f"{_DECIDE}, code = ?, message = ?, service = ?, step = ? WHERE txn = ?",
+        "parked": "UPDATE transactions SET parked = ? WHERE txn = ?",
+        "ended": "UPDATE transactions SET state = ?, ended_sequence = ?, ended_ms = ? "
+        "WHERE txn = ?",
+        "recovered": "UPDATE transactions SET recoveries = ?, taken_sequence = ? WHERE txn = ?",
+        "parkings": "INSERT INTO parkings VALUES (?, ?)",
+        "resolutions": "INSERT OR REPLACE INTO resolutions VALUES (?, ?, ?, ?)",
+        "settled": "DELETE FROM resolutions WHERE txn = ? AND step = ?",
+        "acts": "INSERT INTO acts VALUES (?, ?, ?, ?, ?)",
+        "facets": "INSERT OR IGNORE INTO facets VALUES (?, ?)",
+        "paused": "INSERT INTO pauses VALUES (?, ?, ?)",
+        "resumed": "DELETE FROM pauses WHERE saga = ? AND service = ?",
+        "owners": "INSERT OR REPLACE INTO partitions VALUES (?, ?, ?, ?)",
+        "shards": "INSERT OR REPLACE INTO shards VALUES (?, ?, ?, ?, ?)",
+        "stores": "INSERT OR REPLACE INTO stores VALUES (?, ?, ?)",
+        "meta": _SET_META,
+    }
 
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or cannot be read.
-    """
+    def __init__(self, path: Path, run: str, **options: Any) -> None:
+        super().__init__(path, LOG_KIND, run, **options)
+        with self._checking():
+            self._check_tail()
 
-    def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
-        self._path, self._files = path, files
-        self._open()
+    def recover(self) -> LogMemory:
+        with refuse_damaged(self._path):
+            return super().recover()
 
-    def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
-        try:
-            # Not `yield from`: it would close the cursor, perhaps after its connection
-            for row in self.connection.execute(query, values):  # noqa: UP028
-                yield row
-        except sqlite3.Error as error:
-            raise store_error(error) from error
+    def write(self, changes: LogChanges) -> None:
+        # These two tables have no column for the transaction
+        records, keys = [row[:3] for row in changes.records], [row[:2] for row in changes.keys]
+        self._write(replace(changes, records=records, keys=keys))
 
-    def renew(self) -> None:
-        # After a disk error a copy replaces the file
-        if self._files.identity(self._path) != self._identity:
-            self.close()
-            self._open()
-            return
-        self.rows("COMMIT")
-        self.rows("BEGIN")
-        self._read_meta()
+    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
+        forgotten = self._forget_transactions(watermark_ms, limit)
+        self._compact(watermark_ms, 4 * limit)
+        self._execute(FORGET_ACTS, [(acts_before_ms, limit)])
+        return forgotten
 
-    def damaged(self, reason: str) -> DefiniteError:
-        return refused(self._path, reason)
+    def _forget_transactions(self, watermark_ms: int, limit: int) -> int:
+        """Delete ended transactions below the watermark; returns how many.
 
-    def close(self) -> None:
-        self.connection.close()
+        Their records are deleted by `_compact`, except for those that it has passed over.
+        """
+        base: int = self.meta("base_sequence")
+        rows = self.sql.rows(
+            "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM transactions "
+            "WHERE txn < ? AND ended_sequence > 0 AND ended_ms < ? "
+            "AND txn NOT IN (SELECT txn FROM resolutions WHERE awaited > 0) ORDER BY txn LIMIT ?",
+            (oldest_id(watermark_ms), watermark_ms, limit),
+        )
+        forgotten = [(txn,) for txn, *_ in rows]
+        kept = [
+            (sequence,) for _, _, *sequences in rows for sequence in sequences if sequence < base
+        ]
+        passed = [txn for txn, _, begun_sequence, *_ in rows if begun_sequence < base]
+        kept += [
+            row
+            for row in self.sql.rows_in("SELECT sequence FROM parkings WHERE txn IN", passed)
+            if row[0] < base
+        ]
+        self._execute("DELETE FROM records WHERE sequence = ?", kept)
+        self._execute("DELETE FROM transactions WHERE txn = ?", forgotten)
+        self._forget_buckets([txn for txn, *_ in rows])
+        self._execute("DELETE FROM parkings WHERE txn = ?", forgotten)
+        self._execute("DELETE FROM resolutions WHERE txn = ?", forgotten)
+        self._execute(
+            "DELETE FROM keys WHERE digest = ?", [(digest_of_key(key),) for _, key, *_ in rows]
+        )
+        return len(forgotten)
 
-    def _open(self) -> None:
-        self.connection = open_reader(self._path, self._files)
-        try:
-            self._identity = self._files.identity(self._path)
-            with refuse_damaged(self._path):
-                self._read_meta()
-            self._check()
-        except BaseException:
-            self.close()
-            raise
+    def _forget_buckets(self, forgotten: Sequence[str]) -> None:
+        """Delete the time index's buckets that have no transaction left."""
+        query = "SELECT 1 FROM transactions WHERE txn >= ? AND txn < ? LIMIT 1"
+        buckets = {txn[:BUCKET_DIGITS] for txn in forgotten}
+        emptied = [one for one in buckets if not self.sql.rows(query, (one, one + AFTER_HEX))]
+        if emptied:
+            self._execute(
+                "DELETE FROM facets WHERE facet = ? AND stretch = ?",
+                [(term, bucket) for term in index_terms(self.sql) for bucket in emptied],
+            )
 
-    def _read_meta(self) -> None:
-        self.meta = dict(self.rows("SELECT name, value FROM meta"))
+    def _compact(self, watermark_ms: int, limit: int) -> None:
+        """Pass over up to `limit` of the oldest records, and delete those of deleted transactions.
 
-    def _check(self) -> None:
-        """Refuse a database of another kind or schema."""
+        The others (of a transaction that is parked for weeks) remain below the base, and are
+        deleted with their transaction. Only the index shows whether one of them is missing.
+        """
+        base: int = self.meta("base_sequence")
+        rows = self.sql.rows(
+            "SELECT sequence, data FROM records WHERE sequence >= ? ORDER BY sequence LIMIT ?",
+            (base, limit),
+        )
+        of = {sequence: decode_record(data).record.transaction for sequence, data in rows}
+        known = {
+            row[0]
+            for row in self.sql.rows_in(
+                "SELECT txn FROM transactions WHERE txn IN", list(dict.fromkeys(of.values()))
+            )
+        }
+        oldest = oldest_id(watermark_ms)
+        passed = list(
+            takewhile(lambda sequence: of[sequence] < oldest or of[sequence] not in known, of)
+        )
+        self._execute(
+            "DELETE FROM records WHERE sequence = ?",
+            [(sequence,) for sequence in passed if of[sequence] not in known],
+        )
+        self._execute(_SET_META, [("base_sequence", base + len(passed))])
+
+
+class SqliteServiceTables(SqliteTables, SqlServiceTables):
+    """A service's database, open for its owner; arguments and errors as of `SqliteTables`."""
+
+    _MIGRATIONS = STORE_MIGRATIONS
+    _STATEMENTS: ClassVar[Mapping[str, str]] = {
+        "new": f"INSERT {_ROW}",
+        "finished": "UPDATE ledger SET state = ?, attempts = ?, finished_ms = ?, crc = ? "
+        "WHERE txn = ? AND step = ?",
+        "replaced": f"INSERT OR REPLACE {_ROW}",
+        "values": "INSERT OR REPLACE INTO state VALUES (?, ?, ?)",
+        "deleted": "DELETE FROM state WHERE key = ?",
+        "epochs": "INSERT OR REPLACE INTO epochs VALUES (?, ?)",
+        "meta": _SET_META,
+    }
+
+    def __init__(self, path: Path, service: str, run: str, **options: Any) -> None:
+        super().__init__(path, service_kind(service), run, **options)
+        # Up to this key, only open and exempt rows are left
+        self._purged_to: tuple[str, str] = _START
+        self._exempt: Collection[str] = ()
+        self._has_deleted = False
+        with self._checking():
+            self.newest_transaction()
+
+    def values(self, keys: Sequence[str]) -> list[Columns]:
+        # What a handler asks for, several times an order
+        if len(keys) == 1:
+            return self.sql.rows("SELECT key, value, crc FROM state WHERE key = ?", keys)
+        return super().values(keys)
+
+    def write(self, changes: ServiceChanges) -> None:
+        self._write(changes)
+        # The purge has passed these rows while they were open or not there: it goes back to them
+        written = [row[0] for row in changes.new + changes.replaced]
+        written += [row[4] for row in changes.finished]
+        if written:
+            self._purged_to = min(self._purged_to, (min(written), ""))
+
+    def commit(self) -> None:
+        super().commit()
+        self._has_deleted = False
+
+    def rollback(self) -> None:
+        if self._has_deleted:
+            self._purged_to, self._has_deleted = _START, False
+        super().rollback()
+
+    def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
+        if exempt is not self._exempt and any(txn not in exempt for txn in self._exempt):
+            # Rows that were exempt may be purged now
+            self._purged_to = _START
+        self._exempt, end = exempt, oldest_id(watermark_ms)
+        if self._purged_to[0] >= end:
+            return False
+        found = self.sql.rows(_PURGEABLE, (*self._purged_to, end, PURGE_ROWS_MAX))
+        gone = [
+            (txn, step)
+            for txn, step, state in found
+            if state not in OPEN_STATES and txn not in exempt
+        ]
+        if gone:
+            self._has_deleted = True
+            self._execute("DELETE FROM ledger WHERE txn = ? AND step = ?", gone)
+            self._execute(_SET_META, [(PURGED, 1)])
+        self._purged_to = found[-1][:2] if len(found) == PURGE_ROWS_MAX else (end, "")
+        return bool(gone)
 
 
 def store_error(error: Exception) -> StoreError:

@@ -16,16 +16,9 @@ from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
 from raytx.orchestrator.testing.disk.simulated_disk import Operation, SimulatedDisk
 from raytx.orchestrator.testing.simulation.process import Crashed

@@ -26,7 +26,8 @@ from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.telemetry.event_log import configure_logging
 

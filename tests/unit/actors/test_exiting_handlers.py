@@ -22,7 +22,8 @@ from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import BuilderError, Context, Step, encode_plain
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 
 # as the libraries that are written in Rust raise it
 PanicException = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})

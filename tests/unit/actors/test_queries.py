@@ -35,7 +35,7 @@ from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.service_tables import create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
 from unit.actors.test_actor import OneLoop, Owner, txn
 
 

@@ -16,11 +16,9 @@ from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.storage.tables import SupersededError
 
 P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM

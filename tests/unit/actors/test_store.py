@@ -14,12 +14,9 @@ from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import ServiceAudit, StepState
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    PURGE_ROWS_MAX,
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
 
 
 def txn(number):

@@ -48,7 +48,8 @@ from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.values.codec import encode_plain, stored_reader
 

@@ -18,7 +18,7 @@ from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from unit.shop.shop_in_process import RETENTION_MS, Shop, order
 
 if TYPE_CHECKING:

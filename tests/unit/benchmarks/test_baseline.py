@@ -30,7 +30,7 @@ from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import Context, Step, decode_plain, encode_plain
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 
 SHOP = load_app("actors.orders:app")

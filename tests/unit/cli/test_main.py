@@ -21,7 +21,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.settings import LogLevel
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.transaction_log.typed_times import parse_time

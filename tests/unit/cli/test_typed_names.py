@@ -21,7 +21,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.names import (
     Names,
     correct_names,

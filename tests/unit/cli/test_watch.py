@@ -16,7 +16,7 @@ from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Begun, Decided, Decision, Ended, Parked
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
 from unit.transaction_log.log_bench import NOW, Log
 

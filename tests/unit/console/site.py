@@ -28,7 +28,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.transaction_log.store import LogStore
 

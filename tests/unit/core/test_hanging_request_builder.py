@@ -13,7 +13,8 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.messages import OutcomeMessage, SubmitRequest
 from raytx.orchestrator.core.records import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.core.saga import Context, Saga, Step
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from simulation.small_cluster import ServiceModel
 

@@ -45,7 +45,8 @@ from raytx.orchestrator.limits import (
     is_open_ended,
 )
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from unit.core.coordinator_bench import CALLER, CoreBench, outcomes, saga, step
 

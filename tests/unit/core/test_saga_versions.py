@@ -16,7 +16,7 @@ from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.messages import Command, OutcomeStatus
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from unit.shop.shop_in_process import Shop

@@ -18,7 +18,8 @@ from raytx.orchestrator.admin.timeline import _plain
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.saga import Saga, decode_plain, encode_plain
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from unit.core.coordinator_bench import CoreBench, commands, step
 

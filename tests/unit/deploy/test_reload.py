@@ -10,7 +10,7 @@ from raytx.orchestrator.deploy.code_copy import DeployedCode, StepShape
 from raytx.orchestrator.deploy.reload import check_open, reload_code
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.schema import create_log
 from unit.deploy.small_deployment import SmallDeployment
 from unit.transaction_log.log_bench import Log
 

@@ -33,8 +33,8 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer
-from raytx.orchestrator.storage.sqlite.log_tables import create_log
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 
 NOW_MS = 1_700_000_000_000

@@ -25,7 +25,7 @@ from raytx.orchestrator.serve import webhooks as module
 from raytx.orchestrator.serve.app import create_app
 from raytx.orchestrator.serve.webhooks import Webhooks
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.console.site import BEGAN_MS, begun, transaction_id
 from unit.serve.api import FakeClient

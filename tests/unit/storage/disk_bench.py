@@ -19,12 +19,9 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.transaction_log.log_bench import DAY, NOW

@@ -8,7 +8,7 @@ import pytest
 
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, _check, create_database
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.storage.disk_bench import LOG, TEMPLATE
 

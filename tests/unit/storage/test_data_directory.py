@@ -18,7 +18,7 @@ from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord, stopped
 from raytx.orchestrator.storage.processes import ProcessId, identify, this_process
-from raytx.orchestrator.storage.sqlite.service_tables import create_store
+from raytx.orchestrator.storage.sqlite.schema import create_store
 
 
 def record_of(**changes):

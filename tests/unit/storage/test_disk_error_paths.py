@@ -35,12 +35,9 @@ from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_dat
 from raytx.orchestrator.storage.sqlite.disk import DataFile, RealFiles
 from raytx.orchestrator.storage.sqlite.disk_full import ReservedSpace
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path, read_mark
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.tables import SqliteSql
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteSql
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 

@@ -14,26 +14,22 @@ from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    LOG_MIGRATIONS,
-    LOG_SCHEMA,
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
 from raytx.orchestrator.storage.sqlite.migrations import (
     Migration,
     check_readable,
     schema_after,
     statements,
 )
-from raytx.orchestrator.storage.sqlite.service_tables import (
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import (
+    LOG_MIGRATIONS,
+    LOG_SCHEMA,
     SCHEMA_SQL,
     STORE_MIGRATIONS,
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
+    create_log,
     create_store,
 )
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LOG_KIND, service_kind
 from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedDisk
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery

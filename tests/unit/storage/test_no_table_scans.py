@@ -15,16 +15,9 @@ from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Ended, Parked, Resolved
 from raytx.orchestrator.storage.sqlite.disk import RealFiles
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.service_tables import (
-    SqliteServiceSnapshot,
-    SqliteServiceTables,
-    create_store,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.transaction_log.log_bench import COMMIT, NOW, Log, begun, decided

@@ -10,12 +10,9 @@ from raytx.actors.runtime.batch import BatchRunner, run_batch
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.records import Ended
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.actors.test_service import Vault

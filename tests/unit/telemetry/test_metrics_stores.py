@@ -22,8 +22,8 @@ from raytx.orchestrator.core.records import (
     encode,
 )
 from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.storage.sqlite.log_tables import create_log
-from raytx.orchestrator.storage.sqlite.service_tables import SqliteServiceTables, create_store
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.telemetry.metrics import (
     database_bytes,
     directory_bytes,

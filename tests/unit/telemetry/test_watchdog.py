@@ -46,8 +46,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.log_tables import create_log
-from raytx.orchestrator.storage.sqlite.service_tables import create_store
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.telemetry import watchdog as watchdog_module
 from raytx.orchestrator.telemetry.watchdog import CHECKS, ProgressCounter, Watchdog
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.records import (
     TakeReply,
     TakeRequest,
 )
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:

@@ -17,11 +17,9 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log import queries as backlog_module
 from raytx.orchestrator.transaction_log.queries import (
     NO_BACKLOG,

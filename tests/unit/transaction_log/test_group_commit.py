@@ -21,8 +21,8 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage import writer_thread as writer_module
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogTables, create_log
-from raytx.orchestrator.storage.sqlite.tables import store_error
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, store_error
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.transaction_log.group_commit import LogWriter

@@ -25,7 +25,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log import actor as actor_module
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.reader import TransactionQuery, TransactionSummary

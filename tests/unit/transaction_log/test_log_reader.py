@@ -24,11 +24,9 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.log_rows import crc_of, encode_record
 from raytx.orchestrator.storage.sqlite.database import create_database
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 

@@ -9,7 +9,8 @@ import pytest
 
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import Ended, Parked
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, create_log
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 if TYPE_CHECKING:

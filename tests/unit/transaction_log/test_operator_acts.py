@@ -12,7 +12,8 @@ import pytest
 
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, Decision, Ended, Parked, Resolved
-from raytx.orchestrator.storage.sqlite.log_tables import SqliteLogSnapshot, create_log
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import ACTS_KEPT_MS
 from unit.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, Log, decided, statuses

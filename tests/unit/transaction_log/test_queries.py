@@ -22,24 +22,19 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
+from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, TimeIndex
 from raytx.orchestrator.storage.sqlite.database import create_database
-from raytx.orchestrator.storage.sqlite.log_tables import (
-    LOG_SCHEMA,
-    SqliteLogSnapshot,
-    SqliteLogTables,
-    create_log,
-)
-from raytx.orchestrator.storage.sqlite.tables import SqliteSql
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import LOG_SCHEMA, create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteSql
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
-from raytx.orchestrator.transaction_log.queries import lookup
+from raytx.orchestrator.transaction_log.queries import buckets_with, lookup
 from raytx.orchestrator.transaction_log.reader import (
     LogReader,
     TransactionQuery,
     TransactionSummary,
 )
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.transaction_log.time_index import TimeIndex, buckets_with
 
 NOW = 1_700_000_000_000
 WEEK_MS = 7 * 24 * 3_600_000

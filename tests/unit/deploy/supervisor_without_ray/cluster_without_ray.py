@@ -20,7 +20,7 @@ from raytx.orchestrator.storage.place import (
     stopped,
 )
 from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.storage.sqlite.log_tables import create_log
+from raytx.orchestrator.storage.sqlite.schema import create_log
 
 
 class Supervision(NamedTuple):

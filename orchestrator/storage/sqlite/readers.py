@@ -1,0 +1,101 @@
+"""Readers of the log's and the services' databases: each has one snapshot, and takes no lock."""
+
+# ruff: noqa: D102 - the port explains the methods
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
+from raytx.orchestrator.storage.sqlite.migrations import check_readable
+from raytx.orchestrator.storage.sqlite.schema import (
+    LOG_MIGRATIONS,
+    READABLE_SCHEMA,
+    STORE_MIGRATIONS,
+)
+from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
+from raytx.orchestrator.storage.tables import LOG_KIND, Columns, Snapshot
+
+
+class SqliteSnapshot(SqliteSql, Snapshot):
+    """One snapshot of a database file; it takes no lock.
+
+    Args:
+        path: the database.
+        files: the disk.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED where it is missing or cannot be read.
+    """
+
+    def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
+        self._path, self._files = path, files
+        self._open()
+
+    def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
+        try:
+            # Not `yield from`: it would close the cursor, perhaps after its connection
+            for row in self.connection.execute(query, values):  # noqa: UP028
+                yield row
+        except sqlite3.Error as error:
+            raise store_error(error) from error
+
+    def renew(self) -> None:
+        # After a disk error a copy replaces the file
+        if self._files.identity(self._path) != self._identity:
+            self.close()
+            self._open()
+            return
+        self.rows("COMMIT")
+        self.rows("BEGIN")
+        self._read_meta()
+
+    def damaged(self, reason: str) -> DefiniteError:
+        return refused(self._path, reason)
+
+    def close(self) -> None:
+        self.connection.close()
+
+    def _open(self) -> None:
+        self.connection = open_reader(self._path, self._files)
+        try:
+            self._identity = self._files.identity(self._path)
+            with refuse_damaged(self._path):
+                self._read_meta()
+            self._check()
+        except BaseException:
+            self.close()
+            raise
+
+    def _read_meta(self) -> None:
+        self.meta = dict(self.rows("SELECT name, value FROM meta"))
+
+    def _check(self) -> None:
+        """Refuse a database of another kind or schema."""
+
+
+class SqliteLogSnapshot(SqliteSnapshot):
+    """One snapshot of the log's database."""
+
+    def _check(self) -> None:
+        if self.meta.get("kind") != LOG_KIND:
+            raise self.damaged(f"it is not a transaction log but {self.meta.get('kind')!r}")
+        check_readable(self.connection, self._path, LOG_MIGRATIONS)
+
+
+class SqliteServiceSnapshot(SqliteSnapshot):
+    """One snapshot of a service's database."""
+
+    def _check(self) -> None:
+        check_readable(self.connection, self._path, STORE_MIGRATIONS, oldest=READABLE_SCHEMA)
+        self.connection.text_factory = _text
+
+
+def _text(stored: bytes) -> str:
+    """Decode text also where damage has made it invalid UTF-8; its checksum shows the damage."""
+    return stored.decode("utf-8", "backslashreplace")
