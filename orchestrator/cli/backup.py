@@ -42,6 +42,8 @@ def backup(
         to = to.expanduser().resolve()
         for path in unfinished_backups(to.parent):
             print_note(f"{path} is the rest of a backup that was killed: delete it")
+        if place.is_shared:
+            print_note("only the tables of raytx are copied, not those of a SqlService")
         with interrupted_by_sigterm(), output.progress_bar() as progress:
             made = back_up(
                 place,

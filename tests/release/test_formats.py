@@ -15,7 +15,8 @@ from orchestrator.operate.acts import Operator
 from actors.bank import sample_transfer
 from integration.shop import running
 from orchestrator import Client, DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
+from release.postgres_dumps import DUMPS, restore
 from release.reading import DIRECTORIES, contents, expected, raytx, unpack, wait_until_ended
 
 # Apps of directories; the others have recorded theirs
@@ -156,8 +157,19 @@ REPEATED = {
 
 @pytest.mark.parametrize("name", DIRECTORIES)
 def test_a_directory_is_opened_ended_and_used(head: None, name: str, tmp_path: Path) -> None:
-    data, then = unpack(name, tmp_path), expected(name)
-    with running(data, APPS.get(name) or DataDirectory(data).record().app) as client:
+    end_and_use(name, unpack(name, tmp_path))
+
+
+@pytest.mark.parametrize("name", DUMPS)
+def test_a_dump_is_read_opened_ended_and_used(head: None, name: str, postgres) -> None:
+    data = place_at(restore(name, postgres)).path
+    assert lost(expected(name)["found"], contents(data)) == []
+    end_and_use(name, data)
+
+
+def end_and_use(name: str, data: Path) -> None:
+    then = expected(name)
+    with running(data, APPS.get(name) or place_at(data).record().app) as client:
         wait_until_ended(data)
         ended = contents(data)
         assert lost(lasting(then["ended"]), lasting(ended)) == []
