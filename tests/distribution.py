@@ -15,7 +15,7 @@ import pytest
 PROCESSES = 3
 WAITING = frozenset({"integration", "release"})
 # The longest begin first, so that no core is idle at the end
-LONGEST = ("test_up_down", "test_reload", "test_kills", "test_chaos", "test_load")
+LONGEST = ("test_cluster", "test_up_down", "test_reload", "test_kills", "test_chaos", "test_load")
 # By this share of all other tests, the last one on a Ray cluster has begun
 WAITING_SHARE = 0.6
 

@@ -212,14 +212,17 @@ class Campaign:
     def measure(self) -> None:
         """Record the memory of every actor, and restart the driver if it has ended."""
         for actor in self.targets.actors():
-            process = self.targets.actor(actor)
-            with suppress(psutil.NoSuchProcess):
-                if process is not None:
-                    rss = psutil.Process(process.pid).memory_info().rss >> 20
-                    self._rss_mb[actor] = max(rss, self._rss_mb.get(actor, 0))
+            if (process := self.targets.actor(actor)) is not None:
+                self.measure_memory(actor, process.pid)
         if self.load.ended:
             self._failures.append(f"the load driver ended unexpectedly in run {self.load.starts}")
             self.load.start()
+
+    def measure_memory(self, name: str, pid: int) -> None:
+        """Record the memory of a process, if it is the most that was seen under that name."""
+        with suppress(psutil.NoSuchProcess):
+            rss = psutil.Process(pid).memory_info().rss >> 20
+            self._rss_mb[name] = max(rss, self._rss_mb.get(name, 0))
 
     def finish(
         self, limits: Limits, amend: Callable[[History], None] = lambda _: None

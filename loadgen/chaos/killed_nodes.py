@@ -136,6 +136,8 @@ class NodeKills:
     def kill(self, number: int, kind: str, view: ChaosView) -> InjectedFault:
         """Kill a node of that kind; return when orders go on, and the node is back."""
         ip, actors = self._choose(kind)
+        for pid in self._cluster.pids(ip):
+            self._campaign.measure_memory(ip, pid)
         self.actors_killed += len(actors)
         view.say(f"killing {ip}, the {kind}, with {', '.join(actors) or 'no actor'}")
         is_idle = kind != HEAD and not any(map(is_waited_for, actors))

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+import psutil
+
 from raytx.loadgen.chaos.machines import SimulatedMachine
 from raytx.loadgen.chaos.ray_nodes import ENVIRONMENT
 from raytx.orchestrator.deploy.cluster_checks import HEALTH_CHECKS
@@ -91,6 +93,10 @@ class MachineCluster:
         if not any(line.startswith(b"{") for line in process.stdout):
             last = (machine.home / "ray.log").read_text(errors="replace").strip()[-500:]
             raise IndefiniteError(ErrorCode.UNREACHABLE, f"no Ray node started at {ip}: {last}")
+
+    def pids(self, ip: str) -> list[int]:
+        """Return the processes of a machine's Ray node, actors included, as this one knows them."""
+        return [one.pid for one in psutil.Process(self._nodes[ip].pid).children(recursive=True)]
 
     def kill(self, ip: str) -> None:
         """Kill a machine."""

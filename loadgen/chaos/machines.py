@@ -68,7 +68,7 @@ class SimulatedMachine:
     def command(self) -> tuple[str, ...]:
         """Return the prefix that runs a command on this machine, in its home directory."""
         user = ["--user", "--preserve-credentials"] if os.geteuid() else []
-        homes = (f"{name}={self.disk}" for name in ("HOME", "TMPDIR", "XDG_STATE_HOME"))
+        homes = (f"HOME={self.disk}", f"TMPDIR={self.disk}", f"XDG_STATE_HOME={self.disk}/state")
         enter = ("nsenter", f"--target={self._first.pid}", *user, *_NAMESPACES)
         return (*enter, "env", f"--chdir={self.disk}", *homes)
 

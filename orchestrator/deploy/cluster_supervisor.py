@@ -41,6 +41,7 @@ from raytx.orchestrator.deploy.deployment import (
     open_gateway,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.node_checks import nodes_with
 from raytx.orchestrator.deploy.ray_head import Head, cluster_id, is_own_node_alive, join
 from raytx.orchestrator.deploy.reload import check_open
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
@@ -64,6 +65,8 @@ RETRY_S = 1.0
 # Between two looks at the cluster and its actors: Ray has no events for them
 LOOK_S = 1.0
 END_S_MAX = 5.0
+# A new run waits so long for nodes that return, since actors stay where they are placed
+NODES_S_MAX = 5.0
 
 
 def supervise_cluster(
@@ -231,7 +234,9 @@ class _Supervisor:
         if wanted.code_before:
             return self._try_new_code(wanted)
         launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
-        launcher.record = replace(launcher.record, reload_error=wanted.reload_error)
+        launcher.record = replace(
+            launcher.record, reload_error=wanted.reload_error, nodes=wanted.nodes
+        )
         names = actor_names(wanted)
         is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
         is_kept = wanted.state == "serving" and any(has_actor(wanted.namespace, n) for n in names)
@@ -239,6 +244,9 @@ class _Supervisor:
             launcher.record = replace(launcher.record, run=wanted.run, namespace=wanted.namespace)
             self._place.begin_run(wanted.run)
         else:
+            until_s = time.monotonic() + NODES_S_MAX
+            while _count_nodes(launcher.settings) < wanted.nodes and time.monotonic() < until_s:
+                self._pause(POLL_S)
             # Nobody waits for the actors: their nodes may join later
             self._begin(launcher, wanted)
         return launcher
@@ -264,7 +272,9 @@ class _Supervisor:
         manifest = self._place.create_stores(app.by_service, self._progress)
         supervision = Supervision(stays=True, code=self._code)
         record = new_record(manifest.log, app, app_path, settings, supervision)
-        record = replace(on_head(record, self._head, []), on_cluster=True)
+        record = replace(
+            on_head(record, self._head, []), on_cluster=True, nodes=_count_nodes(settings)
+        )
         return Launcher(self._place, record, app, self._head)
 
     def _begin(self, launcher: Launcher, last: DeploymentRecord | None) -> None:
@@ -366,6 +376,10 @@ class _Supervisor:
         finally:
             # Ray's own shutdown would wait for a lost GCS
             os._exit(code)
+
+
+def _count_nodes(settings: Settings) -> int:
+    return len(nodes_with(settings.store_resource, settings.shard_resource))
 
 
 def refuse_other_options(

@@ -103,6 +103,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
         on_cluster: whether it outlives its owner: its place is shared, and any supervisor of a Ray
             cluster keeps it running until `raytx down`.
         code_before: on a cluster, the copy to run if `code` does not start.
+        nodes: on a cluster, how many could run actors when the deployment was started.
     """
 
     schema: int
@@ -132,6 +133,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     host: str = ""
     on_cluster: bool = False
     code_before: str = ""
+    nodes: int = 0
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:

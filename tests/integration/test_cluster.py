@@ -1,157 +1,26 @@
-"""A deployment in PostgreSQL on two simulated machines, used from a third one: this process."""
+"""A deployment on two machines; the long form is tests/chaos/cluster_story.py."""
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
-from pathlib import Path
-
-import psycopg
-import pytest
-
-from raytx import Client, connect
-from raytx.loadgen.chaos.machine_cluster import MachineCluster
-from raytx.orchestrator.deploy.attachment import POLL_S
+from integration.two_machines import Site, draw
+from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
+from raytx import connect
 from raytx.orchestrator.deploy.start_stop import bring_down
-from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.testing.postgres_server import PostgresServer
-
-WAIT_S_MAX = 180.0
-APP = """
-import os
-from pathlib import Path
-
-from pydantic import BaseModel
-
-from raytx import App, Saga, Service, State, Step
 
 
-class Ticket(BaseModel):
-    number: int = 0
-    colour: str = ""
-    node: str = ""
-
-
-class Desk(Service):
-    name = "desk"
-
-    def prepare_draw(self, state: State, request: Ticket) -> Ticket:
-        state["last"] = state.get("last", 0) + 1
-        colour = Path(__file__).with_name("colour.txt").read_text()
-        return Ticket(number=state["last"], colour=colour, node=os.uname().nodename)
-
-    def commit_draw(self, state: State, request: Ticket, result: Ticket) -> None: ...
-
-    def rollback_draw(self, state: State, request: Ticket, result: Ticket) -> None:
-        state["last"] -= 1
-
-
-step = Step(name="draw", service="desk", request=lambda given: given.input, compensation="free")
-app = App([Desk()], [Saga(name="draw", input=Ticket, deadline_ms=600_000, steps=[step])])
-"""
-
-
-class Site:
-    """The cluster; each machine reaches the database by a link on its own disk."""
-
-    def __init__(self, cluster: MachineCluster, server: PostgresServer, url: str) -> None:
-        self.cluster, self._server = cluster, server
-        self.head, self.worker = cluster.head, cluster.workers[0]
-        link = cluster.machines[self.head].disk / "database"
-        link.symlink_to(server.directory)
-        self.url = url.replace(str(server.directory), str(link))
-
-    def home(self, ip: str) -> Path:
-        return self.cluster.machines[ip].home
-
-    def plug_in(self, ip: str) -> None:
-        (self.home(ip) / "database").symlink_to(self._server.directory)
-
-    def cut_off(self, ip: str) -> None:
-        (self.home(ip) / "database").unlink()
-        with psycopg.connect(self._server.url) as connection:
-            connection.execute(
-                "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
-                "WHERE application_name LIKE 'raytx/%'"
-            )
-
-    def write_app(self, ip: str, colour: str, more: str = "") -> None:
-        (folder := self.home(ip) / "source").mkdir(exist_ok=True)
-        (folder / "ticket_desk.py").write_text(APP + more)
-        (folder / "colour.txt").write_text(colour)
-
-    def raytx(self, ip: str, line: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-        environment = {"RAYTX_DATA": self.url, "RAY_ADDRESS": self.cluster.address}
-        ended = self.cluster.machines[ip].run(
-            *(sys.executable, "-m", "raytx.loadgen.cli", *line.split(), "--json"),
-            environment=self.cluster.environment | environment,
-        )
-        assert ended.returncode == code, ended.stdout + ended.stderr
-        return ended
-
-    def print_logs(self) -> None:
-        for ip in self.cluster.machines:
-            for path in self.home(ip).glob("raytx/*/logs/keeper*"):
-                sys.stdout.write(f"{ip}: {path.read_text()[-3_000:]}")
-
-
-@pytest.fixture
-def site(postgres: PostgresServer, postgres_url: str, monkeypatch) -> Iterator[Site]:
-    monkeypatch.setattr(sys, "path", sys.path[:])
-    try:
-        with MachineCluster(2) as cluster:
-            yield (made := Site(cluster, postgres, postgres_url))
-            made.print_logs()
-    except DefiniteError as error:
-        if os.environ.get("CI"):
-            raise
-        pytest.skip(error.message)
-
-
-def draw(client: Client, number: int) -> dict:
-    ticket = client.submit("draw", {}, key=f"k{number}").outcome(WAIT_S_MAX).results["draw"]
-    assert ticket["number"] == number
-    return ticket
-
-
-def test_one_client_lives_through_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -> None:
-    head, worker, place = site.head, site.worker, place_at(site.url)
-    site.plug_in(worker)
-    site.write_app(worker, "red")
-    up = "up --address auto --app ticket_desk:app --shards 1 --working-dir source"
-    assert f"node {head} cannot use the database" in site.raytx(worker, up, 2).stdout
-    assert place.running() is None
-
-    site.plug_in(head)
-    first = json.loads(site.raytx(worker, up).stdout)
-    second = json.loads(site.raytx(head, "up --address auto").stdout)
-    assert (second["run"], second["host"], second["data"]) == (first["run"], worker, site.url)
+def test_actors_leave_a_node_that_is_cut_off_from_the_database(site: Site) -> None:
+    place = place_at(site.url)
+    site.plug_in(site.head)
+    site.plug_in(site.worker)
+    site.write_app(site.worker, "red")
+    site.raytx(site.worker, "up --address auto --app ticket_desk:app --working-dir source")
+    run = place.running().run
+    site.raytx(site.head, "up --address auto")
     with connect(site.url) as client:
-        assert {one["node"] for one in client.deployment.statuses()} == {head, worker}
         cut_off = draw(client, 1)["node"]
         site.cut_off(cut_off)
         assert draw(client, 2)["node"] != cut_off
-        assert place.running().run == first["run"]
-        site.plug_in(cut_off)
-
-        site.write_app(head, "green")
-        site.raytx(head, "reload --working-dir source")
-        assert draw(client, 3)["colour"] == "green"
-
-        # With it goes the only folder that has the green code
-        site.cluster.kill(head)
-        site.cluster.boot(head)
-        site.plug_in(head)
-        run = client.deployment.run
-        until_s = time.monotonic() + WAIT_S_MAX
-        while place.running().run == run and time.monotonic() < until_s:
-            time.sleep(POLL_S)
-        assert place.running().run != run
-        assert draw(client, 4)["colour"] == "green"
+    assert place.running().run == run
     assert bring_down(place)
-    assert place.record().state == "stopped"
+    assert place.running() is None

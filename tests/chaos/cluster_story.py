@@ -1,0 +1,53 @@
+"""All that a cluster's supervisors do, in two minutes: `pytest tests/chaos/cluster_story.py`."""
+
+from __future__ import annotations
+
+import json
+import time
+
+from integration.two_machines import WAIT_S_MAX, Site, draw
+from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
+from raytx import connect
+from raytx.orchestrator.deploy.attachment import POLL_S
+from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.orchestrator.storage.engines import place_at
+
+
+def test_one_client_lives_through_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -> None:
+    head, worker, place = site.head, site.worker, place_at(site.url)
+    site.plug_in(worker)
+    site.write_app(worker, "red")
+    up = "up --address auto --app ticket_desk:app --shards 1 --working-dir source"
+    assert f"node {head} cannot use the database" in site.raytx(worker, up, 2).stderr
+    assert place.running() is None
+
+    site.plug_in(head)
+    first = json.loads(site.raytx(worker, up).stdout)
+    second = json.loads(site.raytx(head, "up --address auto").stdout)
+    assert (second["run"], second["host"], second["data"]) == (first["run"], worker, site.url)
+    with connect(site.url) as client:
+        assert {one["node"] for one in client.deployment.statuses()} == {head, worker}
+        cut_off = draw(client, 1)["node"]
+        site.cut_off(cut_off)
+        assert draw(client, 2)["node"] != cut_off
+        assert place.running().run == first["run"]
+        site.plug_in(cut_off)
+
+        site.write_app(head, "green")
+        site.raytx(head, "reload --working-dir source")
+        site.write_app(head, "blue", f"assert os.uname().nodename == {head!r}")
+        assert "the old code runs again" in site.raytx(head, "reload", 2).stderr
+        assert draw(client, 3)["colour"] == "green"
+
+        # Only the database still has the green code
+        site.cluster.kill(head)
+        site.cluster.boot(head)
+        site.plug_in(head)
+        run = client.deployment.run
+        until_s = time.monotonic() + WAIT_S_MAX
+        while place.running().run == run and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+        assert place.running().run != run
+        assert draw(client, 4)["colour"] == "green"
+    assert bring_down(place)
+    assert place.record().state == "stopped"
