@@ -341,7 +341,8 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
     Raises:
         DefiniteError: E_CONFIG, naming the option.
     """
-    where = f"a deployment already runs on {place_at(plan.data).data}"
+    place = place_at(plan.data)
+    where = f"a deployment already runs on {place.data if place.is_shared else plan.data}"
     if plan.faults:
         raise DefiniteError(
             ErrorCode.CONFIG,

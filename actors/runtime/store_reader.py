@@ -4,7 +4,8 @@
 
 from __future__ import annotations
 
-from collections.abc import ItemsView, Iterator, Mapping
+from collections.abc import ItemsView, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -55,7 +56,12 @@ class StoreReader:
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """All rows, or those of one transaction, in id order; `audit` names the damaged ones."""
-        return self._rows(transaction, [])
+        return self._rows([]) if transaction is None else self.rows_of([transaction])
+
+    def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
+        """The rows of some transactions, in id order; on a server that is one round trip."""
+        found = map(ledger_row, self._sql.rows_in(f"{self._select} WHERE txn IN", transactions))
+        return iter(sorted(filter(None, found), key=attrgetter("transaction", "step")))
 
     def states(self) -> Iterator[StepState]:
         """The state of every step, in id order; checksums are not verified here, but by `audit`.
@@ -119,18 +125,12 @@ class StoreReader:
 
     def _audited_rows(self, damaged: list[str]) -> Iterator[LedgerRow]:
         try:
-            yield from self._rows(None, damaged)
+            yield from self._rows(damaged)
         except StoreError as error:
             damaged.append(f"the ledger cannot be read to its end: {error}")
 
-    def _rows(self, transaction: str | None, damaged: list[str]) -> Iterator[LedgerRow]:
-        if transaction is None:
-            cursor = self._sql.stream(f"{self._select} ORDER BY txn, step")
-        else:
-            cursor = self._sql.stream(
-                f"{self._select} WHERE txn = ? ORDER BY txn, step", (transaction,)
-            )
-        for columns in cursor:
+    def _rows(self, damaged: list[str]) -> Iterator[LedgerRow]:
+        for columns in self._sql.stream(f"{self._select} ORDER BY txn, step"):
             row = ledger_row(columns)
             if row is None:
                 damaged.append(

@@ -11,8 +11,10 @@ if the final state differs.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raytx.actors.runtime.state import BatchState, OperationState
@@ -102,8 +104,9 @@ def _replay(
         if len(transitions) > 2 * rows_max:
             report.left_out.append(f"replay of {name}: it has more than {rows_max:,} rows")
             return report
-    replay = _Replay(operations, ledger, earlier)
-    for ms, group in groupby(sorted(transitions), key=lambda transition: transition.ms):
+    transitions.sort()
+    replay = _Replay(operations, _RowsAhead(ledger, transitions), earlier)
+    for ms, group in groupby(transitions, key=lambda transition: transition.ms):
         for stuck in replay.run(list(group)):
             did = "finished" if stuck.last else "begun"
             text = f"{name} cannot have {did} step {stuck.step!r} at {ms} ms"
@@ -128,13 +131,34 @@ def _transitions(row: LedgerRow, before: str) -> list[_Transition]:
     return [*first, _Transition(row.finished_ms, True, row.transaction, row.step)]
 
 
+class _RowsAhead:
+    """Reads the rows of the next transitions together: each read may be a round trip."""
+
+    _TRANSITIONS = 256
+
+    def __init__(self, ledger: LedgerView, transitions: list[_Transition]) -> None:
+        self._ledger, self._transitions = ledger, transitions
+        self._rows: dict[tuple[str, str], LedgerRow] = {}
+
+    def of(self, transition: _Transition) -> LedgerRow:
+        key = (transition.transaction, transition.step)
+        if key not in self._rows:
+            # From the start of its millisecond, within which any may be the next one
+            start = bisect_left(self._transitions, transition.ms, key=attrgetter("ms"))
+            end = bisect_right(self._transitions, transition.ms, key=attrgetter("ms"))
+            ahead = self._transitions[start : max(end, start + self._TRANSITIONS)]
+            rows = self._ledger.rows_of(list({one.transaction for one in ahead}))
+            self._rows = {(row.transaction, row.step): row for row in rows}
+        return self._rows[key]
+
+
 class _Replay:
     def __init__(
-        self, operations: Mapping[str, Operation], ledger: LedgerView, earlier: StateBefore
+        self, operations: Mapping[str, Operation], rows: _RowsAhead, earlier: StateBefore
     ) -> None:
         self._earlier = earlier.state
         self._state = BatchState(earlier.state.get, lambda: earlier.state)
-        self._operations, self._ledger = operations, ledger
+        self._operations, self._rows = operations, rows
         self._begun = {key for key, state in earlier.rows.items() if state == "PREPARED"}
 
     def run(self, group: list[_Transition]) -> list[_Transition]:
@@ -159,9 +183,7 @@ class _Replay:
         key = (transition.transaction, transition.step)
         if transition.last and key not in self._begun:
             return False
-        row = next(
-            row for row in self._ledger.rows(transition.transaction) if row.step == transition.step
-        )
+        row = self._rows.of(transition)
         operation = self._operations.get(row.operation)
         state = OperationState(self._state)
         try:

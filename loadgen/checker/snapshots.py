@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +36,9 @@ class LedgerView(Protocol):
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """Yield all rows, or those of one transaction, in id order."""
+
+    def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
+        """Yield the rows of some transactions."""
 
     def state(self) -> Mapping[str, Any]:
         """Return all keys and values."""

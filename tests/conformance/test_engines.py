@@ -81,7 +81,7 @@ def test_replies_and_readers_of_a_service_agree(engine, name, seed) -> None:
     found = []
     for one in map(engine, (name, "sqlite")):
         batches = run_service(one, seed, actions=8, purges=False)
-        calls = {"rows": [(), *zip(batches.ids)]}
+        calls = {"rows": [(), *zip(batches.ids)], "rows_of": [([],), (batches.ids[::-1],)]}
         calls |= {
             method: [()] for method in ("states", "audit", "held", "state", "epochs", "purged")
         }

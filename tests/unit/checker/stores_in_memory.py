@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -63,6 +64,9 @@ class MemoryLedger:
     values: dict[str, Any]
     heard: dict[int, int]
     let_go: bool = field(default=False)
+
+    def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
+        return (row for one in transactions for row in self.rows(one))
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         return (row for row in self.all_rows if transaction in (None, row.transaction))
