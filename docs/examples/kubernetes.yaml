@@ -7,6 +7,7 @@ stringData:
   RAYTX_DATA: postgresql://shop:change-me@postgres/orders
   RAY_AUTH_MODE: token
   RAY_AUTH_TOKEN: change-me  # openssl rand -hex 32
+  RAY_raylet_liveness_self_check_interval_ms: "2000"  # every node notices a new head within 2 s
 ---
 apiVersion: ray.io/v1
 kind: RayCluster

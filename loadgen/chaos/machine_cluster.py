@@ -18,7 +18,7 @@ import psutil
 
 from raytx.loadgen.chaos.machines import SimulatedMachine
 from raytx.loadgen.chaos.ray_nodes import ENVIRONMENT
-from raytx.orchestrator.deploy.cluster_checks import HEALTH_CHECKS
+from raytx.orchestrator.deploy.cluster_checks import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 
 # The nodes share this machine's cores: no spare workers, no measuring of the machine
@@ -49,7 +49,8 @@ class MachineCluster:
         self._port = _free_port(self.head)
         self.address = f"{self.head}:{self._port}"
         inherited = {name: one for name, one in os.environ.items() if not name.startswith("RAY_")}
-        checks = {f"RAY_{name}": str(value) for name, value in HEALTH_CHECKS.items()}
+        recommended = HEALTH_CHECKS | {SELF_CHECK: SELF_CHECK_MS}
+        checks = {f"RAY_{name}": str(value) for name, value in recommended.items()}
         self.environment = inherited | ENVIRONMENT | _LEAN | checks
         self.environment["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
         self.machines: dict[str, SimulatedMachine] = {}

@@ -27,7 +27,10 @@ HEALTH_CHECKS = {
     "health_check_timeout_ms": 2_000,
     "health_check_failure_threshold": 3,
 }
+# Recommended for every node: how often it asks whether the head still knows it
+SELF_CHECK, SELF_CHECK_MS = "raylet_liveness_self_check_interval_ms", 2_000
 RAY_DEFAULTS = {
+    SELF_CHECK: 60_000,
     "health_check_period_ms": 3_000,
     "health_check_timeout_ms": 10_000,
     "health_check_failure_threshold": 5,
@@ -54,7 +57,7 @@ def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
                     "head", Health.WARN, "its settings are unknown", "install raytx there"
                 )
             else:
-                yield from (health_checks(found), fault_tolerance(found))
+                yield from (health_checks(found), fault_tolerance(found), self_check(found))
         if place.is_shared:
             yield _nodes(place)
     finally:
@@ -82,6 +85,16 @@ def fault_tolerance(settings: Mapping[str, Any]) -> Finding:
         "none: without the head all actors end, and orders wait until the cluster is back",
         "no data is lost; to avoid the wait, give the head a Redis (RAY_REDIS_ADDRESS)",
     )
+
+
+def self_check(settings: Mapping[str, Any]) -> Finding:
+    """Check how long nodes take to notice a head that has forgotten them, by the head's setting."""
+    longest_s = int(settings[SELF_CHECK]) / 1_000
+    found = f"a node notices a new head within {longest_s:g} s"
+    if longest_s <= NOTICE_S_WARN or settings["gcs_storage"] != "memory":
+        return Finding("self check", Health.OK, found)
+    do = f"start every node with RAY_{SELF_CHECK}={SELF_CHECK_MS}"
+    return Finding("self check", Health.WARN, found, do)
 
 
 def _nodes(place: Place) -> Finding:

@@ -291,7 +291,7 @@ class _Supervisor:
         log_event("serving", status="serving", address=record.address, run=record.run)
         for text in record.warnings:
             log_event("exposed", level="WARNING", message=text)
-        self._note_start(record)
+        self._note_start(record, "the actors outlive this supervisor: `raytx down` stops them")
         actors = ActorRepair(launcher, lambda: self._lease.is_current)
         while True:
             self._pause(LOOK_S)
@@ -355,11 +355,10 @@ class _Supervisor:
         if not is_own_node_alive():
             raise IndefiniteError(ErrorCode.UNREACHABLE, "Ray has given up this supervisor's node")
 
-    def _note_start(self, record: DeploymentRecord, remark: str = "") -> None:
+    def _note_start(self, record: DeploymentRecord, remark: str) -> None:
         if not self._has_started[0]:
             self._has_started[0] = 1
-            if remark:
-                self._progress(remark)
+            self._progress(remark)
             self._report(serving=record.namespace)
 
     def _progress(self, text: str) -> None:

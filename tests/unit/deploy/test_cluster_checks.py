@@ -5,8 +5,10 @@ from __future__ import annotations
 from raytx.orchestrator.deploy.cluster_checks import (
     HEALTH_CHECKS,
     RAY_DEFAULTS,
+    SELF_CHECK,
     fault_tolerance,
     health_checks,
+    self_check,
 )
 from raytx.orchestrator.deploy.node_checks import problem_of_this_node
 from raytx.orchestrator.deploy.preflight import Health
@@ -22,6 +24,11 @@ def test_rays_own_health_checks_are_too_slow_and_the_recommended_ones_are_not() 
 def test_a_gcs_in_memory_is_a_warning() -> None:
     assert fault_tolerance(RAY_DEFAULTS).health is Health.WARN
     assert fault_tolerance({"gcs_storage": "redis"}).health is Health.OK
+
+
+def test_nodes_that_notice_a_new_head_only_after_a_minute_are_a_warning() -> None:
+    assert self_check(RAY_DEFAULTS).health is Health.WARN
+    assert self_check(RAY_DEFAULTS | {SELF_CHECK: "2000"}).health is Health.OK
 
 
 def test_a_node_without_the_code_says_how_it_gets_there() -> None:
