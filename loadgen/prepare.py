@@ -17,6 +17,7 @@ from raytx.loadgen.workloads.returns import Return, match_returns
 from raytx.loadgen.workloads.transfers import Transfers
 from raytx.loadgen.workloads.workload import Source, Workload, new_run
 from raytx.orchestrator.cli.options import app_path
+from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
@@ -86,6 +87,7 @@ def app_for(workload: str, data: Path, chosen: str | None) -> str:
         DefiniteError: E_CONFIG, naming what was not found.
     """
     if ":" in workload:
+        add_deployed_code(place_at(data), workload)
         return _saga_of(workload, chosen or "")[1]
     return app_path(place_at(data), chosen, BANK_APP if workload == BANK else SHOP_APP)
 

@@ -370,8 +370,11 @@ class SeedDataFeed:
             return
         self._attempts[number] += 1
         if answer is not Answer.ABORTED or self._attempts[number] >= SEED_ATTEMPTS_MAX:
+            other_app = code == ErrorCode.UNKNOWN_SAGA
+            advice = ": for an app of your own, give --workload MODULE:SAGA" if other_app else ""
             raise DefiniteError(
-                code or ErrorCode.UNREACHABLE, "the initial stock and credit could not be loaded"
+                code or ErrorCode.UNREACHABLE,
+                f"the initial stock and credit could not be loaded{advice}",
             )
         self._ready.append(number)
 

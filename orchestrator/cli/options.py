@@ -34,7 +34,7 @@ def parse_data(text: str | Path) -> Path:
         if is_typed and has_password(url):
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT,
-                "--data: other users can read a password on a command line: put the URL into "
+                "URL: other users can read a password on a command line: put the URL into "
                 "RAYTX_DATA, or the password into PGPASSWORD or ~/.pgpass",
             )
         return place_at(url).path

@@ -19,6 +19,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
+import ray
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
@@ -41,7 +42,7 @@ from raytx.orchestrator.deploy.deployment import (
     open_gateway,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.node_checks import nodes_with
+from raytx.orchestrator.deploy.node_checks import check_own_address, nodes_with
 from raytx.orchestrator.deploy.ray_head import Head, cluster_id, is_own_node_alive, join
 from raytx.orchestrator.deploy.reload import check_open
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
@@ -151,6 +152,7 @@ class _Supervisor:
         self._progress(f"joining Ray at {self._options.address}")
         self._await_head()
         self._head = join(self._options.address, None, *entries)
+        check_own_address(ray.util.get_node_ip_address())
         watch = partial(self._watch_head, cluster_id(self._head.address))
         threading.Thread(target=watch, name="raytx-head", daemon=True).start()
         if not self._has_started[0]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import socket
 from typing import TYPE_CHECKING, Any
 
 import ray
 
-from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 
@@ -26,6 +27,24 @@ def nodes_with(*resources: str | None) -> list[Node]:
     ]
 
 
+def check_own_address(address: str) -> None:
+    """Refuse a supervisor that no client could reach at the address of its node.
+
+    Raises:
+        DefiniteError: E_CONFIG.
+    """
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
+            trial.bind((address, 0))
+    except OSError as error:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"--address: Ray counts this process to the node {address}, where it cannot listen "
+            f"({error.strerror}): run it on a node, in a container that sees no other node's "
+            "processes",
+        ) from None
+
+
 def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> str:
     """In a Ray task: return what an actor would lack here, with what to do; "" if nothing.
 
@@ -37,6 +56,12 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
     try:
         services = load_app(app_path).services if app_path else ()
     except RaytxError as error:
+        # The app's own code has raised
+        if error.__cause__ is not None:
+            return (
+                f"cannot import the app ({error.message}): install its packages there, and set "
+                "its variables in the environment of `ray start`"
+            )
         return (
             f"lacks the app's code ({error.message}): install the app on every node, or give "
             "--working-dir"

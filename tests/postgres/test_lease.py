@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from raytx import connect
 from raytx.actors.shop import app
+from raytx.loadgen.prepare import app_for
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy import code_copy
 from raytx.orchestrator.deploy.cluster_supervisor import refuse_other_options
@@ -187,3 +189,17 @@ def test_a_clone_of_the_database_does_not_lead_to_the_deployment_that_runs(postg
     assert place_at(f"{live.data}&port=5432").running().namespace == RECORD.namespace
     assert clone.running() is None
     assert (clone.record().app, clone.record().namespace) == (RECORD.app, "")
+
+
+def test_a_load_finds_its_saga_in_the_deployed_code(
+    place, far_place, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source" / "far_shop.py").write_text(
+        "from raytx.actors.shop import app\nbuy = app.saga('place_order')\n"
+    )
+    code = code_copy.copy_code(place.path, app, str(tmp_path / "source"))
+    place.store_code(code.digest, code_copy.pack_code(place.path, code))
+    place.write_record(replace(RECORD, app="far_shop:app", code=code.digest))
+    assert app_for("far_shop:buy", far_place.path, None) == "far_shop:app"

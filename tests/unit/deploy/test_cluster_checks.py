@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raytx.orchestrator.deploy.cluster_checks import (
     HEALTH_CHECKS,
     RAY_DEFAULTS,
@@ -10,8 +12,9 @@ from raytx.orchestrator.deploy.cluster_checks import (
     health_checks,
     self_check,
 )
-from raytx.orchestrator.deploy.node_checks import problem_of_this_node
+from raytx.orchestrator.deploy.node_checks import check_own_address, problem_of_this_node
 from raytx.orchestrator.deploy.preflight import Health
+from raytx.orchestrator.errors import DefiniteError
 
 
 def test_rays_own_health_checks_are_too_slow_and_the_recommended_ones_are_not() -> None:
@@ -35,3 +38,18 @@ def test_a_node_without_the_code_says_how_it_gets_there() -> None:
     problem = problem_of_this_node("unused", "not_installed_here:app", [])
     assert "not_installed_here" in problem
     assert "--working-dir" in problem
+
+
+def test_an_app_that_raises_on_a_node_is_not_called_missing(tmp_path, monkeypatch) -> None:
+    (tmp_path / "needs_variable.py").write_text("import os\nos.environ['NOT_SET_HERE']\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    problem = problem_of_this_node("unused", "needs_variable:app", [])
+    assert "environment of `ray start`" in problem
+    assert "--working-dir" not in problem
+
+
+def test_a_supervisor_that_cannot_listen_at_its_nodes_address_is_refused() -> None:
+    check_own_address("127.0.0.1")
+    # Reserved for documentation, so no machine has it; binding sends nothing
+    with pytest.raises(DefiniteError, match=r"--address: .* 192\.0\.2\.7"):
+        check_own_address("192.0.2.7")
