@@ -190,8 +190,8 @@ class Settings(_Strict):
     store_resource: str | None = Field(
         default=None,
         description=(
-            "with `--address`: Ray resource of the node where log and services run. On "
-            "a network file system only one machine may have it: several are refused "
+            "with `--address`: Ray resource of the node where log and services run. With a "
+            "directory on a network file system only one machine may have it: several are refused "
             "at the start (`E_CONFIG`), and a second one when it opens a database "
             "(`E_STORE_REFUSED`)"
         ),
