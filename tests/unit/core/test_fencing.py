@@ -16,7 +16,8 @@ from raytx.orchestrator.core.fencing import Ownership, ownership_of
         ((0, 3, "dead predecessor"), Ownership.STALE),
         # A late taking of a predecessor came between two takings of this process
         ((0, 6, "me"), Ownership.STALE),
-        ((-1, 0, ""), Ownership.MOVED),
+        # After a failover nobody owns it: dropped, it would never be taken again
+        ((-1, 0, ""), Ownership.STALE),
     ],
 )
 def test_ownership_follows_from_the_log(owner: tuple[int, int, str], expected: Ownership) -> None:

@@ -10,6 +10,7 @@ import pytest
 from raytx.loadgen.clients.history import HistoryWriter, read_history
 from raytx.loadgen.clients.snapshot_reader import HELD, SnapshotWatcher
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.engines import place_at
 
 ROW = SimpleNamespace(
     transaction="t", operation="reserve", request={"order_id": "o", "lines": [["A", 2], ["A", 1]]}
@@ -38,11 +39,17 @@ class Inventory:
     def __init__(self, *snapshots):
         self.snapshots, self.all_seen = list(snapshots), threading.Event()
 
-    def reader(self, path):
+    def reader(self, snapshot):
+        snapshot.close()
         if not self.snapshots:
             self.all_seen.set()
             raise DefiniteError(ErrorCode.STORE_REFUSED, "not just now")
         return self.snapshots.pop(0)
+
+
+@pytest.fixture(autouse=True)
+def _stores(tmp_path):
+    place_at(tmp_path).create_stores(["inventory"])
 
 
 def watch(tmp_path, service):
