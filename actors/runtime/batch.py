@@ -27,7 +27,7 @@ from raytx.actors.runtime.ledger import (
 )
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.orchestrator.core.ids import partition_in
+from raytx.orchestrator.core.ids import partitions_in
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -212,16 +212,13 @@ class BatchRunner:
         """
         epochs = self.fence.epochs
         works = list(works)
-        for work in works:
-            command = work.command
-            if epochs.get(partition_in(command.transaction)) != command.epoch:
-                break
-        else:
+        commands = [work.command for work in works]
+        partitions = partitions_in([command.transaction for command in commands])
+        if list(map(epochs.get, partitions)) == [command.epoch for command in commands]:
             # The usual case: no epoch is new
             return works, []
         valid, outcomes = [], []
-        for work in works:
-            partition = partition_in(work.command.transaction)
+        for partition, work in zip(partitions, works, strict=True):
             if partition >= 0:
                 self.fence.see(partition, work.command.epoch)
                 valid.append((partition, work))
@@ -243,7 +240,8 @@ class BatchRunner:
 
     def _handle(self, work: Work, batch: _Batch, runs: Mapping[Action, _Run]) -> Reply | None:
         command = work.command
-        row = batch.row(command)
+        key = (command.transaction, command.step)
+        row = batch.changed.get(key) or batch.loaded.get(key)
         retention = self._store.retention
         action = decide(row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt)
         run = runs.get(action)
@@ -540,10 +538,6 @@ class _Batch:
         self.waiting: dict[Key, Work] = {}
         self.state = BatchState(store.value, store.sorted_keys, store.tables.key_length_max)
         self.now_ms = now_ms
-
-    def row(self, command: Command) -> Row | None:
-        key = (command.transaction, command.step)
-        return self.changed.get(key) or self.loaded.get(key)
 
     def put(self, row: Row) -> None:
         self.changed[row.transaction, row.step] = row

@@ -217,10 +217,11 @@ class Store:
         voted = [
             _columns(row) for key, row in rows.items() if key in was and was[key].state is _ASKED
         ]
+        # In the order of the table, which is quicker; with `value_crc` written out
         put = [
-            (key, bytearray(value), value_crc(key, value))
-            for key, value in values.items()
-            if value is not None
+            (key, bytearray(value), zlib.crc32(value, zlib.crc32(key.encode())))
+            for key in sorted(values)
+            if (value := values[key]) is not None
         ]
         gone = [(key,) for key, value in values.items() if value is None]
         changes = ServiceChanges(new, voted, changed, put, gone, list(epochs.items()))

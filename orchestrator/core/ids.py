@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 
 from raytx.orchestrator.values.codec import without_offsets
 
@@ -16,6 +17,7 @@ PARTITIONS = 256
 ID_LENGTH = 32
 KEY_BYTES_MAX = 256
 _ID = re.compile(r"[0-9a-f]{32}")
+_DIGITS = re.compile(r"[0-9a-f]*")
 # The first byte of a msgpack extension, such as a time with an offset
 _EXTENSION = 0xC7
 
@@ -55,6 +57,14 @@ def partition_of(transaction: str) -> int:
 def partition_in(text: str) -> int:
     """The partition of a text that may be an id; -1 if it is none."""
     return int(text[12:14], 16) if _ID.fullmatch(text) else -1
+
+
+def partitions_in(texts: Sequence[str]) -> Sequence[int]:
+    """`partition_in` of each text; much quicker where all are ids."""
+    joined = "".join(texts)
+    if set(map(len, texts)) == {ID_LENGTH} and _DIGITS.fullmatch(joined):
+        return bytes.fromhex(joined)[6 :: ID_LENGTH // 2]
+    return [partition_in(text) for text in texts]
 
 
 def epoch_of(transaction: str) -> int:

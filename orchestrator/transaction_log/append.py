@@ -207,7 +207,7 @@ class Batch:
         committed = transaction.decided.decision is Decision.COMMIT
         state = State.COMMITTED if committed else State.ABORTED
         ended_ms = ended_at_ms(record, self._now_ms)
-        self._changes.ended.append((state.value, self._store(record), ended_ms, record.transaction))
+        self._changes.ended.append((int(state), self._store(record), ended_ms, record.transaction))
         self._ended[record.transaction] = transaction, ended_ms
         del self._open[record.transaction]
         if transaction.unsettled:
@@ -346,19 +346,13 @@ class Batch:
         transaction.decided = record
         if record.decision is Decision.COMMIT:
             self._changes.committed.append(
-                (
-                    State.COMMITTING.value,
-                    sequence,
-                    record.at_ms,
-                    record.attempts,
-                    record.transaction,
-                )
+                (int(State.COMMITTING), sequence, record.at_ms, record.attempts, record.transaction)
             )
             self._index.add(COMMITTED, record.transaction)
         else:
             self._changes.aborted.append(
                 (
-                    State.ABORTING.value,
+                    int(State.ABORTING),
                     sequence,
                     record.at_ms,
                     record.attempts,

@@ -53,9 +53,9 @@ LEDGER: Final = (
         "28 18",
         (
             Edit(
-                "raytx.actors.runtime.batch:_Batch.row",
-                "return self.changed.get(key) or self.loaded.get(key)",
-                "row = self.changed.get(key) or self.loaded.get(key)\n"
+                "raytx.actors.runtime.batch:BatchRunner._handle",
+                "return batch.changed.get(key) or batch.loaded.get(key)",
+                "row = batch.changed.get(key) or batch.loaded.get(key)\n"
                 "    return None if row and command.kind is Kind.PREPARE and row.attempts < "
                 "command.attempt else row",
             ),

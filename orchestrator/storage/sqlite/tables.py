@@ -7,7 +7,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -52,6 +52,8 @@ from raytx.orchestrator.telemetry.metrics import database_bytes
 _SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 # Numbers of values in a statement: with few different ones, prepared statements are used again.
 _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1))
+# Rows in one INSERT. With OR FAIL, SQLite keeps no journal to undo that statement alone.
+_ROWS_AT_ONCE = 32
 _DECIDE = "UPDATE transactions SET state = ?, decided_sequence = ?, decided_ms = ?, attempts = ?"
 # Rows purged per batch, few enough not to delay it
 PURGE_ROWS_MAX = 256
@@ -201,8 +203,15 @@ class SqliteTables(Tables):
                 self._execute(statement, rows)
 
     def _execute(self, statement: str, rows: Sequence[Columns]) -> None:
+        connection = self.database.connection
         try:
-            self.database.connection.executemany(statement, rows)
+            if len(rows) >= _ROWS_AT_ONCE and statement.startswith("INSERT"):
+                many = statement + f",{statement.rpartition('VALUES')[2]}" * (_ROWS_AT_ONCE - 1)
+                whole = len(rows) - len(rows) % _ROWS_AT_ONCE
+                for at in range(0, whole, _ROWS_AT_ONCE):
+                    connection.execute(many, [*chain.from_iterable(rows[at : at + _ROWS_AT_ONCE])])
+                rows = rows[whole:]
+            connection.executemany(statement, rows)
         except sqlite3.Error as error:
             raise self._failure(error) from error
 
@@ -228,10 +237,10 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
     # SQLite prefers to read all transactions, which are in order, to sorting the few open ones.
     _OPEN_HINT = "INDEXED BY transactions_open"
     _STATEMENTS: ClassVar[Mapping[str, str]] = {
-        "records": "INSERT INTO records VALUES (?, ?, ?)",
-        "begun": "INSERT INTO transactions (txn, key, saga, version, business_key, partition, "
-        "began_ms, deadline_ms, begun_sequence) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        "keys": "INSERT INTO keys VALUES (?, ?)",
+        "records": "INSERT OR FAIL INTO records VALUES (?, ?, ?)",
+        "begun": "INSERT OR FAIL INTO transactions (txn, key, saga, version, business_key, "
+        "partition, began_ms, deadline_ms, begun_sequence) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        "keys": "INSERT OR FAIL INTO keys VALUES (?, ?)",
         # A commit changes no indexed column, so that only the table is written.
         "committed": f"{_DECIDE} WHERE txn = ?",
         "aborted": f"{_DECIDE}, code = ?, message = ?, service = ?, step = ? WHERE txn = ?",
@@ -349,7 +358,7 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     _MIGRATIONS = STORE_MIGRATIONS
     _STATEMENTS: ClassVar[Mapping[str, str]] = {
-        "new": f"INSERT {_ROW}",
+        "new": f"INSERT OR FAIL {_ROW}",
         "finished": "UPDATE ledger SET state = ?, attempts = ?, finished_ms = ?, crc = ? "
         "WHERE txn = ? AND step = ?",
         "replaced": f"INSERT OR REPLACE {_ROW}",
@@ -369,10 +378,15 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
             self.newest_transaction()
 
     def values(self, keys: Sequence[str]) -> list[Columns]:
-        # What a handler asks for, several times an order
-        if len(keys) == 1:
-            return self.sql.rows("SELECT key, value, crc FROM state WHERE key = ?", keys)
-        return super().values(keys)
+        if len(keys) != 1:
+            return super().values(keys)
+        # Handlers ask several times an order, so this saves every call.
+        try:
+            return self.database.connection.execute(
+                "SELECT key, value, crc FROM state WHERE key = ?", keys
+            ).fetchall()
+        except sqlite3.Error as error:
+            raise store_error(error) from error
 
     def write(self, changes: ServiceChanges) -> None:
         self._write(changes)
