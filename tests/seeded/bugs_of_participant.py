@@ -54,9 +54,9 @@ LEDGER: Final = (
         (
             Edit(
                 "raytx.actors.runtime.batch:BatchRunner._handle",
-                "return batch.changed.get(key) or batch.loaded.get(key)",
+                "row = batch.changed.get(key) or batch.loaded.get(key)",
                 "row = batch.changed.get(key) or batch.loaded.get(key)\n"
-                "    return None if row and command.kind is Kind.PREPARE and row.attempts < "
+                "    row = None if row and command.kind is Kind.PREPARE and row.attempts < "
                 "command.attempt else row",
             ),
         ),
