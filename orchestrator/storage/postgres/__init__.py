@@ -7,5 +7,7 @@
 - `app_tables.py`, `app_transaction.py`: turns in which a `SqlService` writes its own tables.
 - `histories.py`: what happens after a failover or a restore.
 - `days.py`: partitions, and how they expire.
+- `lease.py`: which supervisor runs the deployment, and its record.
+- `loading.py`: fills a schema for `raytx copy`; `server_facts.py`: what `raytx doctor` asks.
 - `connection.py`, `snapshot.py`: queries, and the readers.
 """

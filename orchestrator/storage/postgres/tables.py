@@ -204,7 +204,7 @@ class PostgresTables(Tables, PostgresSql):
         self.rows(self._function.call, [*self._claim(decisions), *arguments])
 
     def _take_over(self, connection: Connection, run: str) -> None:
-        """Claim the next number, whoever has the last one."""
+        """Claim the next number, whichever owner has the last one."""
         self._store = store = find_store(connection, self._url, self._kind)
         self.uuid, self.prefix = store.uuid, store.prefix
         self._function = TurnFunction(store.prefix, self._STATEMENTS)
