@@ -77,10 +77,10 @@ class WarmWorkers:
     def _run(self, job: bytes) -> None:
         prestart = NodeManagerServiceStub(self._channel).PrestartWorkers
         while not self._closed.wait(PERIOD_S):
-            missing = WARM_WORKERS - len(unassigned_workers(self._parents))
-            if missing > 0:
-                # The raylet has ended, or the channel is closed
-                with contextlib.suppress(grpc.RpcError, ValueError):
+            # No file can be opened for now, the raylet has ended, or the channel is closed
+            with contextlib.suppress(OSError, grpc.RpcError, ValueError):
+                missing = WARM_WORKERS - len(unassigned_workers(self._parents))
+                if missing > 0:
                     prestart(_request(job, missing), timeout=_ANSWER_S)
 
 

@@ -196,7 +196,9 @@ async def test_errors_name_what_is_wrong_and_cost_the_others_nothing(actor: Serv
     assert decode_plain(replies[-1].answer) == {"left": 90, "held": 10}
 
 
-async def test_all_that_wait_are_answered_in_one_job(actor: ServiceActor) -> None:
+async def test_all_that_wait_are_answered_in_one_job(actor: ServiceActor, monkeypatch) -> None:
+    # A job also ends when its time is over, which depends on the machine
+    monkeypatch.setattr(query_server, "TURN_S", 3_600)
     await pay(actor, Kind.PREPARE)
     jobs: list[Any] = []
     run = actor._writer.run

@@ -137,7 +137,7 @@ def test_actors_import_what_was_deployed(tmp_path: Path, name: str) -> None:
     code = deploy(tmp_path / "data", app, *entries)
     assert code.changed() == []
     for file in project.rglob("*"):
-        if file.is_file():
+        if file.is_file() and file.suffix != ".pyc":
             file.write_text(file.read_text().replace("old", "new"))
     assert seen(tmp_path / "data", code, expression, *entries) == "old"
     assert code.changed()

@@ -13,6 +13,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -219,3 +220,13 @@ for address in sys.argv[1:]:
     for error, address, told in zip(errors, addresses, LISTENERS.values(), strict=True):
         assert f"E_UNREACHABLE: Ray at {address}" in error
         assert told in error
+
+
+def test_spare_workers_are_looked_for_again_after_a_lack_of_files(monkeypatch):
+    keeper = object.__new__(warm_workers.WarmWorkers)
+    keeper._parents, keeper._channel = [], Mock()
+    keeper._closed = Mock(wait=Mock(side_effect=[False, False, True]))
+    look = Mock(side_effect=OSError(24, "Too many open files"))
+    monkeypatch.setattr(warm_workers, "unassigned_workers", look)
+    keeper._run(b"")
+    assert look.call_count == 2
