@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
@@ -23,6 +22,7 @@ from raytx.loadgen.chaos.disk_faults import small_disk
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import InjectedFault
 from raytx.loadgen.chaos.load_process import LoadOptions, LoadProcess
+from raytx.loadgen.chaos.options import CampaignOptions
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, CampaignResult
 from raytx.loadgen.checker.check import check
 from raytx.loadgen.checker.thresholds import Limits
@@ -48,29 +48,6 @@ FAULTS: Mapping[str, Mapping[str, float]] = {
     "inventory": {"transient": 0.002},
     "shipping": {"lose_reply": 0.002, "transient": 0.002},
 }
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CampaignOptions:
-    """Options that all chaos runs have.
-
-    Attributes:
-        app: import path of the app.
-        seed: of the plan, the orders and simulated failures.
-        data: data directory, which is kept; None: a temporary one.
-        disk_mb: size of a tmpfs for the data directory, instead of `data`.
-        concurrency: orders in flight.
-        lines: lines per order.
-        seconds: approximate time during which orders are placed.
-    """
-
-    app: str
-    seed: int
-    data: Path | None
-    disk_mb: int | None
-    concurrency: int
-    lines: str | None
-    seconds: float
 
 
 class CliDeployment:

@@ -19,7 +19,7 @@ from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directorie
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.inject import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.live_view import ChaosView
-from raytx.loadgen.chaos.lost_nodes import ZombieOptions
+from raytx.loadgen.chaos.options import RoundOptions
 from raytx.loadgen.chaos.report import CampaignResult, ChaosReport, RequiredFaults
 from raytx.loadgen.chaos.run import announce, settings_of
 from raytx.loadgen.checker.lost_outcomes import Comparison, Failover, settle_losses
@@ -35,7 +35,7 @@ _HELD_MS = (0, 500)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FailoverOptions(ZombieOptions):
+class FailoverOptions(RoundOptions):
     """Options of a run; a round is one failover.
 
     Attributes:
@@ -44,10 +44,9 @@ class FailoverOptions(ZombieOptions):
 
     lag_ms: int = 0
 
-    def replay(self) -> str:
-        """Return the command that repeats the run."""
-        command = ZombieOptions.replay(self).replace("--zombies", "--failovers")
-        return f"{command} --lag-ms {self.lag_ms}" if self.lag_ms else command
+    def flags(self) -> dict[str, object]:
+        """Return the flags of this kind of run."""
+        return {"--failovers": self.rounds, "--lag-ms": self.lag_ms or None}
 
 
 def run_failovers(options: FailoverOptions, console: Console) -> ChaosReport:
@@ -65,7 +64,7 @@ def run_failovers(options: FailoverOptions, console: Console) -> ChaosReport:
     announce(
         options.seed, f"{options.rounds} failovers to a standby {kind}", options.replay(), console
     )
-    with run_directories(options.common()) as (_, histories), ExitStack() as stack:
+    with run_directories(options) as (_, histories), ExitStack() as stack:
         # No server reads its disk again after its crash
         primary = stack.enter_context(PostgresServer(fsync="off", wal_keep_size="128MB"))
         standby = stack.enter_context(PostgresServer(empty=True))
@@ -75,7 +74,7 @@ def run_failovers(options: FailoverOptions, console: Console) -> ChaosReport:
         deployed = CliDeployment(place.path, options.app, settings)
         stack.callback(deployed.down)
         deployed.up()
-        campaign = stack.enter_context(closing(Campaign(options.common(), deployed, histories)))
+        campaign = stack.enter_context(closing(Campaign(options, deployed, histories)))
         campaign.start()
         view = stack.enter_context(ChaosView(console, options.rounds, campaign.load))
         rounds = _Rounds(options, campaign, view)

@@ -20,8 +20,8 @@ from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directorie
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.inject import OUTCOME_S_MAX, InjectedFault
 from raytx.loadgen.chaos.live_view import ChaosView
-from raytx.loadgen.chaos.lost_nodes import ZombieOptions
 from raytx.loadgen.chaos.machine_cluster import MachineCluster
+from raytx.loadgen.chaos.options import ROUND_S, RoundOptions
 from raytx.loadgen.chaos.recovery_times import is_waited_for
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
 from raytx.loadgen.chaos.run import announce, settings_of
@@ -35,14 +35,13 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-ROUND_S = 30.0
 # The kinds of nodes, in the order in which they are killed
 WORKER, SUPERVISOR, HEAD = KINDS = ("worker node", "supervisor's node", "head node")
 SUPERVISORS = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeOptions(ZombieOptions):
+class NodeOptions(RoundOptions):
     """Options of a run; `data` is not used.
 
     Attributes:
@@ -51,10 +50,9 @@ class NodeOptions(ZombieOptions):
 
     nodes: int = 3
 
-    def replay(self) -> str:
-        """Return the command that repeats the run."""
-        ours = f"--nodes {self.nodes} --minutes {self.rounds * ROUND_S / 60:g}"
-        return ZombieOptions.replay(self).replace(f"--zombies {self.rounds}", ours)
+    def flags(self) -> dict[str, object]:
+        """Return the flags of this kind of run."""
+        return {"--nodes": self.nodes, "--minutes": f"{self.seconds / 60:g}"}
 
 
 def run_nodes(options: NodeOptions, console: Console) -> ChaosReport:
@@ -66,8 +64,7 @@ def run_nodes(options: NodeOptions, console: Console) -> ChaosReport:
     """
     what = f"{options.rounds} kills among {options.nodes} nodes, one every {ROUND_S:.0f} s"
     announce(options.seed, what, options.replay(), console)
-    common = options.common()
-    with run_directories(common) as (_, histories), ExitStack() as stack:
+    with run_directories(options) as (_, histories), ExitStack() as stack:
         place = place_at(stack.enter_context(PostgresServer()).url)
         stack.callback(shutil.rmtree, place.path, ignore_errors=True)
         cluster = stack.enter_context(MachineCluster(options.nodes))
@@ -80,7 +77,7 @@ def run_nodes(options: NodeOptions, console: Console) -> ChaosReport:
 
         for ip in cluster.workers:
             supervise(ip)
-        campaign = Campaign(common, deploy(), histories)
+        campaign = Campaign(options, deploy(), histories)
         stack.callback(campaign.close)
         campaign.start()
         return _kill_nodes(options, campaign, NodeKills(campaign, cluster, supervise), console)

@@ -11,7 +11,6 @@ raylet resumes, finds that its node is dead, and is replaced.
 from __future__ import annotations
 
 import random
-import shlex
 import signal
 import tempfile
 import threading
@@ -19,87 +18,38 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass
 from pathlib import Path
 
 import ray.util
 from rich.console import Console
 
-from raytx.loadgen.chaos.campaign import Campaign, CampaignOptions, CliDeployment, run_directories
+from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directories
 from raytx.loadgen.chaos.disk_faults import wait_end
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.find_processes import send
 from raytx.loadgen.chaos.inject import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.live_view import ChaosView
+from raytx.loadgen.chaos.options import RoundOptions
 from raytx.loadgen.chaos.ray_nodes import SHARD, STORE, Nodes, RayNode
 from raytx.loadgen.chaos.recovery_times import is_waited_for
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
 from raytx.loadgen.chaos.run import announce, settings_of
 from raytx.loadgen.checker.thresholds import Limits
-from raytx.orchestrator.core.settings import Transport
 from raytx.orchestrator.storage.processes import ProcessId, is_alive
 
 ADDRESSES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 SUCCESSOR_S_MAX = 60.0
-# Approximate time of a round
-ROUND_S = 15.0
 # How long a zombie may send messages while its successor serves
 _ZOMBIE_MS = (500, 2_500)
 _STOPPED_S_MAX = 20.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ZombieOptions:
-    """Options of a run.
+class ZombieOptions(RoundOptions):
+    """Options of a run; a round is one lost node."""
 
-    Attributes:
-        app: import path of the app.
-        rounds: number of nodes that are lost, one after the other.
-        seed: of times, orders and simulated failures.
-        data: data directory, which is kept; None: a temporary one.
-        shards: number of orchestrators.
-        concurrency: orders in flight.
-        lines: lines per order.
-        transport: how the deployment's processes call each other.
-    """
-
-    app: str
-    rounds: int = 20
-    seed: int = 1
-    data: Path | None = None
-    shards: int = 2
-    concurrency: int = 128
-    lines: str | None = "1-3"
-    transport: Transport = Transport.DIRECT
-
-    def replay(self) -> str:
-        """Return the command that repeats the run."""
-        words = [
-            "raytx",
-            "chaos",
-            "--zombies",
-            str(self.rounds),
-            "--seed",
-            str(self.seed),
-            "--shards",
-            str(self.shards),
-            "--concurrency",
-            str(self.concurrency),
-        ]
-        words += ["--transport", self.transport] if self.transport is not Transport.DIRECT else []
-        return shlex.join([*words, "--lines", self.lines] if self.lines else words)
-
-    def common(self) -> CampaignOptions:
-        """Return the options that all chaos runs have."""
-        return CampaignOptions(
-            app=self.app,
-            seed=self.seed,
-            data=self.data,
-            disk_mb=None,
-            concurrency=self.concurrency,
-            lines=self.lines,
-            seconds=self.rounds * ROUND_S * 2,
-        )
+    def flags(self) -> dict[str, object]:
+        """Return the flags of this kind of run."""
+        return {"--zombies": self.rounds}
 
 
 def run_zombies(options: ZombieOptions, console: Console) -> ChaosReport:
@@ -119,8 +69,7 @@ def run_zombies(options: ZombieOptions, console: Console) -> ChaosReport:
         options.replay(),
         console,
     )
-    common = options.common()
-    with run_directories(common) as (data, histories), ExitStack() as stack:
+    with run_directories(options) as (data, histories), ExitStack() as stack:
         nodes = Nodes(
             Path(
                 stack.enter_context(
@@ -145,7 +94,7 @@ def run_zombies(options: ZombieOptions, console: Console) -> ChaosReport:
         )
         stack.callback(deployed.down)
         deployed.up()
-        campaign = Campaign(common, deployed, histories, environment=nodes.environment)
+        campaign = Campaign(options, deployed, histories, environment=nodes.environment)
         stack.callback(campaign.close)
         campaign.start()
         return _lose_nodes(

@@ -10,32 +10,28 @@ from __future__ import annotations
 
 import os
 import random
-import shlex
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 from rich.console import Console
 
-from raytx.loadgen.chaos.campaign import Campaign, CampaignOptions, CliDeployment, run_directories
+from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directories
 from raytx.loadgen.chaos.disk_faults import wait_end
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.inject import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.live_view import ChaosView
 from raytx.loadgen.chaos.network_namespaces import Drop, Network, network
+from raytx.loadgen.chaos.options import RoundOptions
 from raytx.loadgen.chaos.ray_nodes import SHARD, STORE, Nodes, RayNode
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
 from raytx.loadgen.chaos.run import announce, settings_of
 from raytx.loadgen.checker.thresholds import Limits
-from raytx.orchestrator.core.settings import Transport
 from raytx.orchestrator.storage.processes import ProcessId, is_alive
 
-# Approximate time of a round
-ROUND_S = 15.0
 _HOLD_MS = (300, 1_500)
 _SUCCESSOR_S_MAX = 60.0
 # How long a node that Ray has given up may take to end once it is reachable
@@ -44,58 +40,12 @@ _GIVEN_UP_S = 10.0
 HEAD, OTHERS = 0, (1, 2)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionOptions:
-    """Options of a run.
+class PartitionOptions(RoundOptions):
+    """Options of a run; a round is one partition: each direction in turn, short and long."""
 
-    Attributes:
-        app: import path of the app.
-        rounds: number of partitions, one after the other: each direction in turn, short and long.
-        seed: of times, orders and simulated failures.
-        data: data directory, which is kept; None: a temporary one.
-        shards: number of orchestrators.
-        concurrency: orders in flight.
-        lines: lines per order.
-        transport: how the deployment's processes call each other.
-    """
-
-    app: str
-    rounds: int = 6
-    seed: int = 1
-    data: Path | None = None
-    shards: int = 2
-    concurrency: int = 128
-    lines: str | None = "1-3"
-    transport: Transport = Transport.DIRECT
-
-    def replay(self) -> str:
-        """Return the command that repeats the run."""
-        words = [
-            "raytx",
-            "chaos",
-            "--partitions",
-            str(self.rounds),
-            "--seed",
-            str(self.seed),
-            "--shards",
-            str(self.shards),
-            "--concurrency",
-            str(self.concurrency),
-        ]
-        words += ["--transport", self.transport] if self.transport is not Transport.DIRECT else []
-        return shlex.join([*words, "--lines", self.lines] if self.lines else words)
-
-    def common(self) -> CampaignOptions:
-        """Return the options that all chaos runs have."""
-        return CampaignOptions(
-            app=self.app,
-            seed=self.seed,
-            data=self.data,
-            disk_mb=None,
-            concurrency=self.concurrency,
-            lines=self.lines,
-            seconds=self.rounds * ROUND_S * 2,
-        )
+    def flags(self) -> dict[str, object]:
+        """Return the flags of this kind of run."""
+        return {"--partitions": self.rounds}
 
 
 def run_partitions(options: PartitionOptions, console: Console) -> ChaosReport:
@@ -116,9 +66,8 @@ def run_partitions(options: PartitionOptions, console: Console) -> ChaosReport:
         options.replay(),
         console,
     )
-    common = options.common()
     with (
-        run_directories(common) as (data, histories),
+        run_directories(options) as (data, histories),
         _cluster() as (nodes, net, others),
         ExitStack() as stack,
     ):
@@ -141,7 +90,7 @@ def run_partitions(options: PartitionOptions, console: Console) -> ChaosReport:
         stack.callback(deployed.down)
         deployed.up()
         campaign = Campaign(
-            common, deployed, histories, environment=nodes.environment, command=around
+            options, deployed, histories, environment=nodes.environment, command=around
         )
         stack.callback(campaign.close)
         campaign.start()

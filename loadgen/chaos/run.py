@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import time
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack
@@ -13,13 +12,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from raytx.loadgen.chaos.campaign import (
-    FAULTS,
-    Campaign,
-    CampaignOptions,
-    CliDeployment,
-    run_directories,
-)
+from raytx.loadgen.chaos.campaign import FAULTS, Campaign, CliDeployment, run_directories
 from raytx.loadgen.chaos.disk_faults import strace_is_there
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
@@ -31,9 +24,10 @@ from raytx.loadgen.chaos.fault_plan import (
 )
 from raytx.loadgen.chaos.inject import FaultInjector, InjectedFault
 from raytx.loadgen.chaos.live_view import ChaosView
+from raytx.loadgen.chaos.options import CampaignOptions
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
 from raytx.loadgen.checker.thresholds import Limits
-from raytx.orchestrator.core.settings import Settings, Transport, make_settings
+from raytx.orchestrator.core.settings import Settings, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -49,35 +43,24 @@ RPC_FAILURES_MAX = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ChaosOptions:
+class ChaosOptions(CampaignOptions):
     """Options of a run.
 
     Attributes:
-        app: import path of the app.
         minutes: time for faults.
-        seed: of the plan, the orders and simulated failures.
-        data: data directory, which is kept with the histories next to it; None: a temporary one.
         faults: kinds to choose from; None: the usual ones, and full disks if `disk_mb` is given.
-        shards: number of orchestrators.
-        concurrency: orders in flight.
-        lines: lines per order.
-        transport: how the deployment's processes call each other.
-        disk_mb: size of a tmpfs for the data directory; needed for full disks.
         rpc_percent: percentage of Ray's actor calls that are lost as requests, and of those lost as
             replies.
     """
 
-    app: str
     minutes: float = 1.0
-    seed: int = 1
-    data: Path | None = None
     faults: frozenset[Kind] | None = None
-    shards: int = 2
-    concurrency: int = 128
-    lines: str | None = "1-3"
-    transport: Transport = Transport.DIRECT
-    disk_mb: int | None = None
     rpc_percent: int = 0
+
+    @property
+    def seconds(self) -> float:
+        """The time for faults."""
+        return self.minutes * 60
 
     def environment(self) -> Mapping[str, str]:
         """Return the environment of all processes connected to Ray, which has Ray lose calls."""
@@ -113,18 +96,6 @@ class ChaosOptions:
             kinds -= DISK_KINDS
         return kinds
 
-    def common(self) -> CampaignOptions:
-        """Return the options that all chaos runs have."""
-        return CampaignOptions(
-            app=self.app,
-            seed=self.seed,
-            data=self.data,
-            disk_mb=self.disk_mb,
-            concurrency=self.concurrency,
-            lines=self.lines,
-            seconds=self.minutes * 60,
-        )
-
     def required(self, plan: Plan) -> RequiredFaults:
         """Return the faults that the run must contain.
 
@@ -148,16 +119,13 @@ class ChaosOptions:
         """Return whether all usual faults may occur, except those that need strace."""
         return self.kinds() >= USUAL - DISK_KINDS
 
-    def replay(self) -> str:
-        """Return the command that repeats the plan."""
-        words = ["raytx", "chaos", "--minutes", f"{self.minutes:g}", "--seed", str(self.seed)]
-        words += ["--shards", str(self.shards), "--concurrency", str(self.concurrency)]
-        words += ["--lines", self.lines] if self.lines else []
-        words += ["--disk-mb", str(self.disk_mb)] if self.disk_mb else []
-        words += ["--rpc-percent", str(self.rpc_percent)] if self.rpc_percent else []
-        words += ["--transport", self.transport] if self.transport is not Transport.DIRECT else []
-        words += ["--faults", ",".join(sorted(self.faults))] if self.faults else []
-        return shlex.join(words)
+    def flags(self) -> dict[str, object]:
+        """Return the flags of this kind of run."""
+        return {
+            "--minutes": f"{self.minutes:g}",
+            "--rpc-percent": self.rpc_percent or None,
+            "--faults": ",".join(sorted(self.faults or ())) or None,
+        }
 
 
 def run_chaos(options: ChaosOptions, console: Console) -> ChaosReport:
@@ -175,20 +143,19 @@ def run_chaos(options: ChaosOptions, console: Console) -> ChaosReport:
     services = [service.name for service in load_app(options.app).services]
     plan = make_plan(
         options.seed,
-        options.minutes * 60,
+        options.seconds,
         ["log", *services, *(f"shard-{n}" for n in range(options.shards))],
         kinds,
     )
     announce(plan.seed, f"{len(plan.steps)} steps ({plan.words()})", options.replay(), console)
-    common = options.common()
-    with run_directories(common) as (data, histories), ExitStack() as stack:
+    with run_directories(options) as (data, histories), ExitStack() as stack:
         settings = settings_of(
             options.seed, services, shards=options.shards, transport=options.transport
         )
         deployed = CliDeployment(data, options.app, settings, environment=options.environment())
         stack.callback(deployed.down)
         deployed.up()
-        campaign = Campaign(common, deployed, histories, environment=options.environment())
+        campaign = Campaign(options, deployed, histories, environment=options.environment())
         stack.callback(campaign.close)
         campaign.start()
         return _inject_under_load(options, plan, campaign, console)
@@ -205,7 +172,7 @@ def _inject_under_load(
 
         injector = FaultInjector(campaign.targets, campaign.load, campaign.deployed.up, on_fault)
         try:
-            done = _inject(plan, time.monotonic() + options.minutes * 60, injector, campaign, view)
+            done = _inject(plan, time.monotonic() + options.seconds, injector, campaign, view)
         finally:
             injector.heal()
         if options.rpc_percent:

@@ -9,7 +9,9 @@ import pytest
 
 from raytx.loadgen.chaos.command import choose
 from raytx.loadgen.chaos.during_load import PlanText
+from raytx.loadgen.chaos.failovers import FailoverOptions
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, Kind
+from raytx.loadgen.chaos.killed_nodes import NodeOptions
 from raytx.loadgen.chaos.load_worker import CANCELLED_ONE_IN, TWICE_ONE_IN, ChaosClient
 from raytx.loadgen.chaos.lost_nodes import ZombieOptions
 from raytx.loadgen.chaos.network_partitions import PartitionOptions
@@ -191,6 +193,8 @@ ASKED = {
         ({"zombies": 20}, ZombieOptions),
         ({"zombies": 20, "transport": Transport.RAY}, ZombieOptions),
         ({"partitions": 4}, PartitionOptions),
+        ({"failovers": 4, "lag_ms": 50}, FailoverOptions),
+        ({"nodes": 4, "minutes": 2}, NodeOptions),
     ],
 )
 def test_a_run_tells_the_command_that_repeats_it(more, kind):
@@ -199,11 +203,12 @@ def test_a_run_tells_the_command_that_repeats_it(more, kind):
     words = chosen.replay().split()
     options = dict(zip(words[2::2], words[3::2], strict=True))
     assert (
+        options["--app"],
         options["--seed"],
         options["--shards"],
         options["--concurrency"],
         options["--lines"],
-    ) == ("9", "3", "64", "1-2")
+    ) == ("app", "9", "3", "64", "1-2")
     for name, value in more.items():
         told = options["--" + name.replace("_", "-")]
         assert sorted(told.split(",")) == sorted(str(value).split(","))
