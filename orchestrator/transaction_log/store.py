@@ -345,7 +345,7 @@ class LogStore:
         """Whether the append is newer than all processed before; an old duplicate must not run."""
         run, incarnation, takes, last = self._memory.shards.get(request.shard, _NO_SHARD)
         if incarnation != request.incarnation:
-            # Another shard process has taken over: each record is fenced.
+            # A successor has taken all of the shard's partitions at once: each record is fenced.
             return True
         if request.sequence <= last:
             return False

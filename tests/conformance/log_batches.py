@@ -81,6 +81,9 @@ class LogBatches:
         )
         self._takes[shard] += not self._takes[shard] or rng.random() < 0.7
         incarnation = f"{shard}-{self._takes[shard]}"
+        # Like a real shard, a successor leaves no partition to its predecessor
+        inherited = [one for one, (owner, _, _) in model.owners.items() if owner == shard]
+        partitions = list(dict.fromkeys(partitions + inherited))
         reply = self.store.take(
             TakeRequest(1, shard, incarnation, partitions, 1, RUN), model.now_ms
         )
@@ -162,12 +165,6 @@ class LogBatches:
         for txn in gone:
             model.forget(txn)
         if gone:
-            # A repeat that outlives the retention would begin the same id a second time
-            self._sent = [
-                one
-                for one in self._sent
-                if gone.isdisjoint(item.record.transaction for item in one.records)
-            ]
             self.seen["purged"] += len(gone)
             self.check_contents()
 
