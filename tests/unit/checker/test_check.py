@@ -152,15 +152,18 @@ class EarlierOrders(MemoryLog):
 
 def test_little_is_kept_of_each_order_that_a_directory_held_before():
     log, report = EarlierOrders(2_000), CheckReport()
-    tracemalloc.start()
+    tracemalloc.start(10)
     books = ExpectedShop({"run-7-0"})
     found = read_log(Stores(log, {}), report, books.decided)
-    kept, _ = tracemalloc.get_traced_memory()
+    # Other threads allocate too: this process may be a driver of Ray
+    ours = tracemalloc.Filter(inclusive=True, filename_pattern=__file__, all_frames=True)
+    snapshot = tracemalloc.take_snapshot()
     tracemalloc.stop()
+    kept = sum(trace.size for trace in snapshot.filter_traces([ours]).traces)
     assert report.ok
     assert len(found.by_id) == len(found.by_key) == len(books.orders) == 2_000
     assert books.amounts == {"run-7-0": 300}
-    assert kept / 2_000 < 650
+    assert 100 < kept / 2_000 < 650
 
 
 def test_a_process_that_was_killed_may_have_asked_before(run):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import tracemalloc
 
 from pydantic import BaseModel
@@ -64,29 +63,27 @@ def test_a_client_holds_no_more_than_it_may(occurred) -> None:
     occurred("73")
 
 
-def test_a_shard_takes_as_many_as_it_may_and_refuses_the_rest_for_a_fraction_of_the_cost(
+def test_a_shard_takes_as_many_as_it_may_and_refuses_the_rest_without_a_record_or_command(
     occurred,
 ) -> None:
     core = Coordinator({("s", 1): SAGA}, open_max=OPEN_MAX)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
-    spent_s = {True: 0.0, False: 0.0}
-    refused = 0
+    refused = logged = 0
     for first in range(0, FLOOD, BATCH):
         requests = [
             (ReplyTo("c", n), SubmitRequest(n, f"k{n}", "s", INPUT, 0))
             for n in range(first, first + BATCH)
         ]
-        began_s = time.process_time()
         effects = core.submit(requests, 1_000)
         for lookup in effects.lookups:
-            ((_, outcome),) = core.loaded(lookup, None, 1_000).outcomes
+            answered = core.loaded(lookup, None, 1_000)
+            assert (answered.records, answered.commands) == ([], {})
+            ((_, outcome),) = answered.outcomes
             assert (outcome.status, outcome.code) == (OutcomeStatus.REJECTED, "E_OVERLOADED")
             assert outcome.retry_after_ms > 0
             refused += 1
-        spent_s[not effects.records] += time.process_time() - began_s
+        logged += len(effects.records)
         assert core.open_count <= OPEN_MAX
     assert core.open_count + refused == FLOOD
-    per_refusal_us = spent_s[True] / (refused - BATCH) * 1e6
-    # 15 on an idle machine; a transaction that runs to its end takes 400 and more
-    assert per_refusal_us < 200
+    assert logged == core.open_count
     occurred("73")
