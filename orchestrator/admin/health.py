@@ -177,7 +177,16 @@ def lost_commits(observed: Observed) -> Iterator[Advice]:
 
 def unreachable(observed: Observed) -> Iterator[Advice]:
     """Report actors that do not answer."""
-    for actor in _in_state(observed, "unreachable"):
+    silent = _in_state(observed, "unreachable")
+    if len(silent) == len(observed.actors) > 1:
+        yield Advice(
+            Severity.BAD,
+            "no actor answers",
+            "the supervisor or Ray is down, or cannot be reached from here: check the network and "
+            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has ended",
+        )
+        return
+    for actor in silent:
         yield Advice(
             Severity.BAD,
             f"{actor['name']} does not answer",

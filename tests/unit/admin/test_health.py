@@ -67,7 +67,7 @@ def test_without_problems_there_is_no_advice() -> None:
     ("changed", "severity", "what", "do"),
     [
         (
-            {"actors": [actor(state="unreachable")]},
+            {"actors": [actor("log"), actor(state="unreachable")]},
             "bad",
             "service-payment does not answer",
             "logs/payment-*.jsonl",
@@ -204,6 +204,13 @@ def test_several_shards_make_one_line_of_a_service() -> None:
         )
         == 1
     )
+
+
+def test_no_single_actor_is_blamed_when_none_answers() -> None:
+    silent = [actor(name, state="unreachable") for name in ("log", "shard-0", "service-payment")]
+    ((severity, what, do),) = told(actors=silent)
+    assert (severity, what) == ("bad", "no actor answers")
+    assert "supervisor" in do
 
 
 def test_the_worst_problem_comes_first() -> None:
