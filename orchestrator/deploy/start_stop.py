@@ -155,11 +155,11 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     (answer,) = (
         ask(record.gateway, [("users", 0)], USERS_S_MAX) if record.gateway is not None else (None,)
     )
-    pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else "unknown"
+    pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else ""
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
         f"the deployment on {place.data} was started by a program, and ends with the last one "
-        f"that uses it: end these programs (pid {pids})",
+        f"that uses it: end these programs{pids and f' (pid {pids})'}",
     )
 
 

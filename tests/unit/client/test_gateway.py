@@ -20,6 +20,7 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy import gateway_client
 from raytx.orchestrator.deploy.attachment import Deployment, attach, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
+from raytx.orchestrator.deploy.start_stop import refuse_embedded
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.input_fields import fields_of
 from raytx.orchestrator.storage.place import DeploymentRecord
@@ -238,3 +239,10 @@ def test_a_field_that_one_side_would_drop_is_named(
         assert client.submit("open_books", {"stock": STOCK}, key="without it").outcome(20).committed
         with pytest.raises(DefiniteError, match=f"'{field}' is a field of the input {message}"):
             client.submit("open_books", {"stock": STOCK, field: []})
+
+
+def test_down_names_no_program_before_one_uses_an_embedded_deployment(deploy) -> None:
+    deployment = deploy()
+    record = msgspec.structs.replace(deployment.record, keeper=False)
+    with pytest.raises(DefiniteError, match=r"end these programs$"):
+        refuse_embedded(deployment.directory, record)
