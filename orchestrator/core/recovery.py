@@ -10,7 +10,8 @@ after a while, so that it does not hold up the others.
 record may be what crashes its shard, or may only have been open beside the one that does. Such
 suspects are tried one at a time: marked in the log, then resumed while the other suspects wait. A
 suspect that does no harm loses its mark. A shard that finds a mark after a crash quarantines that
-transaction: no user code runs for it any more.
+transaction: no user code runs for it any more. Commits and rollbacks need no user code in the
+shard, so they wait for no trial.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from typing import NamedTuple
 
 from raytx.orchestrator.core.effects import LogEvent, Subscriber, ask_to_retry, reject_key_conflict
 from raytx.orchestrator.core.ids import began_ms_of, partition_of
-from raytx.orchestrator.core.records import Decided, Parked, State, StoredTransaction
+from raytx.orchestrator.core.records import Decided, Decision, Parked, State, StoredTransaction
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.transaction import OpenTransactions, Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
-# How long a suspect is tried alone
+# How long a suspect is tried alone at most
 TRIAL_MS = 2_000
 # The step of a Parked record that concerns the whole transaction
 WHOLE_TRANSACTION = ""
@@ -71,7 +72,7 @@ class Recovery:
             How many there are.
         """
         restored = [self._restore(stored) for stored in transactions]
-        self._queue.add(pending for pending in restored if not self._is_suspect(pending))
+        self._queue.add(pending for pending in restored if pending.may_resume)
         self._resume_next()
         self._start_trial()
         return len(restored)
@@ -118,9 +119,15 @@ class Recovery:
             return
         txn, stored = self._trial
         self._trial_ends_ms = self._protocol.now_ms + TRIAL_MS
-        self._protocol.arm(txn, self._trial_ends_ms)
-        if txn.id in self._open.by_id:
+        self._protocol.arm_tick(self._protocol.now_ms + INTERVAL_MS)
+        txn.suspect = False
+        if not self._is_open(txn):
+            return
+        if txn.queued:
             self._resume(txn, stored)
+        else:
+            self._load_input(txn)
+            self._protocol.perform_ready(txn)
 
     def tick(self) -> None:
         """Resume the next batch; when a suspect's trial is over, start the next one's."""
@@ -128,22 +135,20 @@ class Recovery:
         if self._trial is None or not self._trial_ends_ms:
             return
         txn, stored = self._trial
-        progressed = txn.decided is not None and stored.decided is None
-        if (
-            txn.id in self._open.by_id
-            and not progressed
-            and self._protocol.now_ms < self._trial_ends_ms
-        ):
-            return
-        # One without its saga has the mark for that by now
-        if txn.id in self._open.by_id and txn.saga is not None:
+        if self._is_open(txn):
+            has_run = txn.decided is not None and not (stored.decided and txn.performs_waiting)
+            if not has_run and self._protocol.now_ms < self._trial_ends_ms:
+                self._protocol.arm_tick(self._protocol.now_ms + INTERVAL_MS)
+                return
             self._unmark(txn)
         self._trial, self._trial_ends_ms = None, 0
         self._start_trial()
 
     def _resume_next(self) -> None:
         for txn, stored in self._queue.take(self._protocol.now_ms, self._is_open):
-            self._resume(txn, stored)
+            # Otherwise its trial came first
+            if txn.queued:
+                self._resume(txn, stored)
         if self._queue.next_ms is not None:
             self._protocol.arm_tick(self._queue.next_ms)
 
@@ -162,9 +167,9 @@ class Recovery:
                 )
 
     def _restore_now(self, stored: StoredTransaction) -> Transaction:
-        """Restore a stored transaction and resume it at once, unless it is suspect."""
+        """Restore a stored transaction and resume it at once, unless it waits for a trial."""
         pending = self._restore(stored)
-        if not self._is_suspect(pending):
+        if pending.may_resume:
             self._resume(pending.txn, stored)
         return pending.txn
 
@@ -184,13 +189,16 @@ class Recovery:
                     "its shard crashed while it was tried alone: no user code runs for it",
                 )
         pending = PendingRecovery(txn, stored)
-        if self._is_suspect(pending):
+        if self._is_suspect(txn, stored):
+            txn.suspect = True
             self._suspects.append(pending)
         return pending
 
-    def _is_suspect(self, pending: PendingRecovery) -> bool:
-        return pending.stored.recoveries >= self._quarantine_after and not (
-            pending.txn.quarantined or pending.txn.ended
+    def _is_suspect(self, txn: Transaction, stored: StoredTransaction) -> bool:
+        return (
+            stored.recoveries >= self._quarantine_after
+            and not txn.ended
+            and _needs_user_code(txn, stored)
         )
 
     def _transaction_of(self, stored: StoredTransaction) -> Transaction:
@@ -223,7 +231,8 @@ class Recovery:
         ):
             self._unmark(txn)
         if stored.decided is not None:
-            self._load_input(txn, txn.saga)
+            if _needs_user_code(txn, stored) and not txn.suspect:
+                self._load_input(txn)
             self._protocol.on_decided(txn, stored.decided)
         elif txn.quarantined:
             self._protocol.decide_abort(
@@ -237,17 +246,16 @@ class Recovery:
                 ErrorCode.TIMEOUT,
                 f"not decided within {txn.begun.duration_ms} ms; found after a restart",
             )
-        elif (problem := self._load_input(txn, txn.saga)) is not None:
+        elif (problem := self._load_input(txn)) is not None:
             self._protocol.decide_abort(txn, problem.code, problem.message)
         else:
             self._protocol.start(txn)
 
-    def _load_input(self, txn: Transaction, saga: Saga) -> DefiniteError | None:
+    def _load_input(self, txn: Transaction) -> DefiniteError | None:
         """Decode the stored input; returns the error if it no longer fits its model."""
-        if txn.quarantined:
-            return None
+        assert txn.saga is not None
         try:
-            txn.input = saga.decode_input(txn.begun.input)
+            txn.input = txn.saga.decode_input(txn.begun.input)
         except DefiniteError as error:
             return error
         return None
@@ -318,6 +326,11 @@ class PendingRecovery(NamedTuple):
     txn: Transaction
     stored: StoredTransaction
 
+    @property
+    def may_resume(self) -> bool:
+        """Whether it has work to do without a trial: a decided suspect sends its commits."""
+        return not self.txn.suspect or self.stored.decided is not None
+
 
 class RecoveryQueue:
     """The restored transactions in the order in which they are resumed, with a limited pace.
@@ -362,6 +375,15 @@ class RecoveryQueue:
     def next_ms(self) -> int | None:
         """When to call `take` again; None if nothing waits."""
         return self._next_ms if self._waiting else None
+
+
+def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
+    """Whether the shard has requests to build for it, and so its input to decode."""
+    if txn.saga is None or txn.quarantined:
+        return False
+    return stored.decided is None or (
+        stored.decided.decision is Decision.COMMIT and txn.performs_waiting > 0
+    )
 
 
 def _order(pending: PendingRecovery) -> tuple[bool, int]:

@@ -100,6 +100,8 @@ class Transaction(msgspec.Struct, eq=False):
     recovered: bool = False
     # Recovered and not resumed yet: no decision is proposed for it
     queued: bool = False
+    # It may have crashed its shard: its user code waits until it is tried alone
+    suspect: bool = False
     # No user code runs for it
     quarantined: bool = False
     # False: `is_parked` is certainly false, and is not computed

@@ -536,6 +536,8 @@ class TwoPhaseCommit:
         self._send_finish(txn, progress, Kind.ROLLBACK)
 
     def _perform(self, txn: Transaction, progress: StepProgress) -> None:
+        if txn.suspect:
+            return
         if txn.quarantined:
             self._park(
                 txn,

@@ -444,9 +444,7 @@ def test_equal_requests_of_two_operators_are_both_answered() -> None:
 
 
 def test_a_suspect_that_is_not_resumed_yet_cannot_be_resolved_yet() -> None:
-    bench = CoreBench(
-        adopted=[stored_transaction(1, Decision.COMMIT, recoveries=2)], quarantine_after=2
-    )
+    bench = CoreBench(adopted=[stored_transaction(1, recoveries=2)], quarantine_after=2)
     asked = act(bench, ActKind.RESOLVE, stored_transaction(1).begun.transaction, "a")
     assert answers(asked) == [(9, "RETRY", "E_NOT_READY")]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from raytx.orchestrator.core.effects import Lookup, Subscriber
 from raytx.orchestrator.core.ids import partition_of
@@ -21,7 +22,7 @@ from raytx.orchestrator.core.recovery import (
     PendingRecovery,
     RecoveryQueue,
 )
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.core.saga import Saga, encode_plain
 from raytx.orchestrator.core.transaction import Transaction
 from unit.core.coordinator_bench import (
     CALLER,
@@ -230,21 +231,57 @@ def test_a_trial_ends_with_the_decision() -> None:
     assert not bench.tick(20).records
 
 
-def test_the_trial_of_a_decided_transaction_lasts_its_full_time() -> None:
-    bench = suspects(1, decision=Decision.COMMIT)
-    assert sent(bench.stored(bench.adopted)) == [("a", "COMMIT", 1)]
+@pytest.mark.parametrize(
+    ("decision", "kind"), [(Decision.ABORT, "ROLLBACK"), (Decision.COMMIT, "COMMIT")]
+)
+def test_what_needs_no_user_code_is_finished_without_a_trial(decision, kind, monkeypatch) -> None:
+    """Hundreds may have waited for a provider through several restarts."""
+    monkeypatch.delattr(Saga, "decode_input")
+    effects = suspects(1, 2, 3, decision=decision).adopted
+    assert (sent(effects), effects.records) == ([("a", kind, 1)] * 3, [])
+
+
+def committed_suspects(count: int) -> CoreBench:
+    return CoreBench(
+        saga(step("a"), step("t", "a", after_commit=True)),
+        [stored_transaction(n + 1, Decision.COMMIT, recoveries=2) for n in range(count)],
+        quarantine_after=2,
+    )
+
+
+def test_only_the_performs_of_committed_suspects_wait_for_their_trials(monkeypatch) -> None:
+    with monkeypatch.context() as no_user_code:
+        no_user_code.delattr(Saga, "decode_input")
+        bench = committed_suspects(3)
+        assert sent(bench.adopted) == [("a", "COMMIT", 1)] * 3
+        for commit in commands(bench.adopted):
+            assert not bench.reply(commit, Status.ACK, result=encode_plain(1)).commands
+    marks = bench.adopted
+    for _ in range(3):
+        (perform,) = commands(bench.stored(marks))
+        assert (perform.transaction, perform.kind) == (marks.records[-1].transaction, Kind.PERFORM)
+        # The next trial does not wait for the service's answer
+        assert bench.core.next_due_ms <= bench.now_ms + INTERVAL_MS
+        marks = bench.tick(INTERVAL_MS)
+    assert codes(marks) == [("Parked", "")]
+
+
+def test_a_trial_lasts_its_full_time_while_a_request_is_not_built() -> None:
+    bench = committed_suspects(1)
+    bench.stored(bench.adopted)
     assert not bench.tick(TRIAL_MS - 1).records
     assert codes(bench.tick(INTERVAL_MS + 1)) == [("Parked", "")]
 
 
-def test_after_a_suspect_that_ended_the_next_trial_begins() -> None:
-    bench = suspects(1, 2, decision=Decision.COMMIT)
-    (commit,) = commands(bench.stored(bench.adopted))
-    assert codes(bench.reply(commit, Status.ACK)) == [("Ended", "")]
-    effects = bench.tick(INTERVAL_MS)
-    assert [(r.transaction, r.code) for r in effects.records] == [
-        (stored_transaction(2).begun.transaction, "E_SUSPECT")
-    ]
+def test_a_suspect_whose_trial_comes_before_its_turn_is_resumed_once() -> None:
+    others = [stored_transaction(n + 2, Decision.ABORT) for n in range(BATCH_MAX)]
+    bench = CoreBench(
+        saga(step("a"), step("t", "a", after_commit=True)),
+        [*others, stored_transaction(1, Decision.COMMIT, recoveries=2)],
+        quarantine_after=2,
+    )
+    assert sent(bench.stored(bench.adopted)) == [("a", "COMMIT", 1)]
+    assert not bench.tick(INTERVAL_MS).commands
 
 
 def test_other_marks_do_not_begin_a_trial() -> None:
@@ -304,19 +341,8 @@ def test_what_was_resolved_is_not_done_again_where_its_saga_is_not_deployed_any_
     assert [command.resolved for command in commands] == [True, False]
 
 
-def test_a_suspect_of_an_undeployed_saga_keeps_its_mark_after_the_trial() -> None:
-    bench = suspects(1, version=9)
-    assert codes(bench.stored(bench.adopted)) == [("Parked", "E_UNKNOWN_SAGA")]
-    bench.tick(TRIAL_MS + INTERVAL_MS)
-    bench.core.drop_partitions([5], bench.now_ms)
-    late = stored_transaction(1, recoveries=2, version=9)
-    late = msgspec.structs.replace(late, begun=msgspec.structs.replace(late.begun, deadline_ms=0))
-    bench = CoreBench(adopted=[late], quarantine_after=2)
-    bench.stored(bench.adopted)
-    effects = bench.tick(TRIAL_MS + INTERVAL_MS)
-    # Its mark stays: it is parked
-    assert [(r.code, getattr(r, "step", "")) for r in effects.records] == [("E_TIMEOUT", "")]
-    assert (sent(bench.stored(effects)), bench.core.open_count) == ([], 1)
+def test_a_transaction_of_an_undeployed_saga_is_not_tried() -> None:
+    assert codes(suspects(1, version=9).adopted) == [("Parked", "E_UNKNOWN_SAGA")]
 
 
 def test_a_transaction_is_not_parked_any_more_when_its_version_is_deployed_again() -> None:

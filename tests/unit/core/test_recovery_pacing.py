@@ -204,14 +204,10 @@ def test_a_cancelled_transaction_that_committed_still_has_its_input() -> None:
 
 
 def test_no_decision_is_proposed_for_a_suspect_before_its_trial() -> None:
-    """It may be committed, and would then be resumed without its input, before its trial."""
     core = Coordinator({("sample", 1): SAGA}, open_max=10, quarantine_after=2)
-    (mark,) = core.take_partitions(
-        {5: 2}, [stored(1, decided=Decision.COMMIT, recoveries=2)], NOW_MS
-    ).records
-    effects = core.cancel(ReplyTo("client", 1), "k1", "", NOW_MS)
-    assert not effects.records
-    effects = core.appended([(mark, AppendResult(AppendStatus.STORED))], NOW_MS)
-    assert {command.kind for commands in effects.commands.values() for command in commands} == {
-        Kind.COMMIT
-    }
+    suspects = [stored(1, recoveries=2), stored(2, decided=Decision.COMMIT, recoveries=2)]
+    (mark,) = core.take_partitions({5: 2}, suspects, NOW_MS).records
+    for key in ("k1", "k2"):
+        assert not core.cancel(ReplyTo("client", 1), key, "", NOW_MS).records
+    (decided,) = core.appended([(mark, AppendResult(AppendStatus.STORED))], NOW_MS).records
+    assert (decided.transaction, decided.code) == (mark.transaction, "E_CANCELLED")
