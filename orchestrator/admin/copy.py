@@ -78,14 +78,18 @@ def copy_deployment(
 def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Iterator[None]:
     """Give an empty place all that another one has; that is undone where the block fails."""
     # Before the log: otherwise it could count outcomes as sent that the copy has yet to decide
-    webhooks, record = source.read_note(WEBHOOKS), source.record()
+    webhooks = source.read_note(WEBHOOKS)
     with source.read_all() as snapshots:
+        # Now: while the rows are copied, reloads may replace the code and delete it
+        record = source.record()
+        archive = _copy_code(source, target, record.code) if record else None
         manifest = target.load(snapshots, progress)
         log = LogReader(snapshots[LOG_KIND])
     try:
         if record is not None:
             target.write_record(of_copy(record))
-            _copy_code(source, target, record.code)
+            if archive is not None:
+                target.store_code(record.code, archive)
         if webhooks is not None and webhooks["log"] == log.uuid:
             sent = log.resume(Position(webhooks.get("history", 0), webhooks["sequence"]))
             target.write_note(
@@ -99,13 +103,14 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
         raise
 
 
-def _copy_code(source: Place, target: Place, digest: str) -> None:
+def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
+    """Copy the files of deployed code; returns their archive, None if there are none."""
     code = fetch_code(source, digest)
     if code is None:
-        return
-    target.store_code(digest, pack_code(source.path, code))
+        return None
     if not (copy := target.path / FOLDER / digest).exists():
         shutil.copytree(source.path / FOLDER / digest, copy, symlinks=True)
+    return pack_code(target.path, code)
 
 
 @contextmanager

@@ -113,6 +113,28 @@ def test_code_travels_with_the_data_and_the_names_of_actors_do_not(tmp_path, pos
     assert copy(source.data, target.data)[0] == 0
     # As on another machine
     shutil.rmtree(target.path)
-    back_up(place_at(postgres_url), tmp_path / "backup", lambda *_: None)
+    target = place_at(postgres_url)
+
+    def reload(*_):
+        target.write_record(replace(target.record(), code="newer"))
+        target.store_code("newest", b"")
+
+    back_up(target, tmp_path / "backup", reload)
     assert read_code(tmp_path / "backup", code.digest) == code
     assert place_at(tmp_path / "backup").record().namespace == ""
+
+
+def test_a_backup_names_the_code_that_was_deployed_at_its_snapshot(
+    tmp_path, postgres_url, monkeypatch
+):
+    assert copy(unpack("bank", tmp_path), postgres_url)[0] == 0
+    place = place_at(postgres_url)
+    read_all = type(place).read_all
+
+    def after_a_reload(self):
+        self.write_record(replace(self.record(), code="newer"))
+        return read_all(self)
+
+    monkeypatch.setattr(type(place), "read_all", after_a_reload)
+    back_up(place, tmp_path / "backup", lambda *_: None)
+    assert place_at(tmp_path / "backup").record().code == "newer"
