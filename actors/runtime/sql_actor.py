@@ -158,18 +158,24 @@ class SqlBatchRunner(BatchRunner):
         return reply
 
     def _new_savepoint(self, batch: BatchState) -> OperationState:
-        self._savepoint = _Savepoint(batch, partial(self._tables.transaction, self._timeouts()))
+        self._savepoint = _Savepoint(
+            batch, partial(self._tables.transaction, self._timeouts()), self._timeouts_after
+        )
         return self._savepoint
 
     def _undo_unless_kept(self) -> None:
         savepoint = self._savepoint
         if savepoint is None or savepoint.unsettled is None:
             return
-        # By the time, since the handler may have caught the error
-        if (time.monotonic() - savepoint.began_s) * 1_000 >= self._usual.lock_ms:
-            self._stop_waiting()
-        savepoint.unsettled.timeouts = self._timeouts()
+        savepoint.unsettled.timeouts = self._timeouts_after(savepoint.began_s)
         savepoint.unsettled.undo()
+
+    def _timeouts_after(self, began_s: float) -> Timeouts:
+        """The timeouts that follow a handler which was called at this time, monotonic."""
+        # By the time, since the handler may have caught the error
+        if (time.monotonic() - began_s) * 1_000 >= self._usual.lock_ms:
+            self._stop_waiting()
+        return self._timeouts()
 
     def _failed(self, work: Work, error: BaseException) -> Reply:
         if is_conflict(error):
@@ -232,9 +238,14 @@ class _Savepoint(OperationState):
         began_s: when that handler was called, monotonic.
     """
 
-    def __init__(self, batch: BatchState, transaction: Callable[[], AppTransaction]) -> None:
+    def __init__(
+        self,
+        batch: BatchState,
+        transaction: Callable[[], AppTransaction],
+        timeouts_after: Callable[[float], Timeouts],
+    ) -> None:
         super().__init__(batch)
-        self._transaction = transaction
+        self._transaction, self._timeouts_after = transaction, timeouts_after
         self.unsettled: AppTransaction | None = None
         self.began_s = 0.0
 
@@ -244,6 +255,7 @@ class _Savepoint(OperationState):
 
     def merge(self) -> None:
         if self.unsettled is not None:
+            self.unsettled.timeouts = self._timeouts_after(self.began_s)
             self.unsettled.keep()
             self.unsettled = None
 

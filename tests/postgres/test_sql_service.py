@@ -537,3 +537,24 @@ def test_a_wrong_limit_is_named(name, value):
 def test_the_public_names_need_no_psycopg():
     script = "import sys; from raytx import SqlService, testing; sys.exit('psycopg' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_a_syntax_error_quotes_no_value(owner, events):
+    owner.plans[1] = "SELECT to_tsquery(name) FROM people"
+    assert owner.run(1) == [ERROR]
+    assert PRIVATE not in owner.replies[0].message + str(events)
+
+
+def test_a_lock_timeout_that_a_handler_survives_ends_the_waiting(database):
+    owner, waits = database.open(lock_timeout_ms=50), []
+
+    def locking(db):
+        waits.extend(db.execute("SHOW lock_timeout").fetchone())
+        with suppress(psycopg.errors.LockNotAvailable), db.transaction():
+            db.execute(LOCK)
+
+    owner.plans |= dict.fromkeys(range(4), locking)
+    with database.other.transaction():
+        database.other.execute(LOCK)
+        assert owner.run(*range(4)) == [YES] * 4
+    assert waits == ["50ms", *["1ms"] * 3]

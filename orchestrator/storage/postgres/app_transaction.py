@@ -218,6 +218,12 @@ def _without_values() -> Iterator[None]:
 
 def _text_of(error: psycopg.Error) -> str:
     state = error.sqlstate
-    if isinstance(error, psycopg.DataError) or (state and not state.startswith(_WITHOUT_VALUES)):
+    # Without a position it is the syntax of a value, such as the argument of `to_tsquery`
+    of_value = isinstance(error, psycopg.errors.SyntaxError) and not error.diag.statement_position
+    if (
+        of_value
+        or isinstance(error, psycopg.DataError)
+        or (state and not state.startswith(_WITHOUT_VALUES))
+    ):
         return f"SQLSTATE {state or '22000'}; its text is left out, since it may quote a value"
     return error.diag.message_primary or str(error)
