@@ -113,8 +113,8 @@ class PaymentIntents:
         if "error" in method:
             return _refused(method["error"])
         payment = await self._create(key, amount_minor, currency)
-        if isinstance(payment, Refused):
-            return payment
+        if not isinstance(payment, str):
+            return _refused(payment)
         confirmed = {
             "payment_method": _id_of(method),
             # A customer who would have to do something is not there any more
@@ -149,6 +149,8 @@ class PaymentIntents:
         created = await self._create(key, amount_minor, currency)
         if isinstance(created, str):
             await self.cancel(created)
+        elif not _is_impossible(created):
+            raise UnknownEffectError(f"find payment {key}: {_refused(created).message}")
         if is_old:
             query = urlencode({"query": f"metadata['key']:'{key}'"})
             found = await self._send(f"payment_intents/search?{query}")
@@ -181,8 +183,8 @@ class PaymentIntents:
         refund = await self._send("refunds", asked, key)
         return _refused(refund["error"]) if "error" in refund else None
 
-    async def _create(self, key: str, amount_minor: int, currency: str) -> str | Refused:
-        """Create a payment, or find the one that this has created before; returns its id."""
+    async def _create(self, key: str, amount_minor: int, currency: str) -> str | dict[str, Any]:
+        """Create a payment, or find the one of this key; returns its id, or the error."""
         asked = {
             "amount": amount_minor,
             "currency": currency.lower(),
@@ -192,7 +194,7 @@ class PaymentIntents:
         }
         created = await self._send("payment_intents", asked, f"{key}-create")
         if "error" in created:
-            return _refused(created["error"])
+            return dict(created["error"])
         if created.get("metadata") != {"key": key} or created.get("amount") != amount_minor:
             raise UnknownEffectError(f"create: the answer is for another payment than {key}")
         return _id_of(created)
@@ -263,6 +265,12 @@ class PaymentIntents:
 def _is_mistake(found: dict[str, Any]) -> bool:
     """Whether a key came with another request than before: that refuses nothing."""
     return bool(found.get("error", {}).get("type") == "idempotency_error")
+
+
+def _is_impossible(error: Mapping[str, Any]) -> bool:
+    """Whether amount or currency are refused, so that no earlier request made a payment either."""
+    codes = ("amount_too_small", "amount_too_large")
+    return error.get("code") in codes or error.get("param") in ("amount", "currency")
 
 
 def _refused(error: Mapping[str, Any]) -> Refused:

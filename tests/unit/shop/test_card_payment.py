@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 
+import httpx2
 import pytest
 from pydantic import SecretStr
 
@@ -213,3 +215,20 @@ def test_a_return_is_claimed_from_the_payment_of_its_order() -> None:
     bench.state["payment/o"] |= {"claimed_minor": 70}
     del bench.state["payment/o"]
     assert "account ann: captured" in bench.audit().violations[0]
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "is_undone"),
+    [
+        (404, {}, False),
+        (400, {"code": "rate_limit"}, False),
+        (400, {"code": "amount_too_small"}, True),
+        (400, {"param": "currency"}, True),
+    ],
+)
+async def test_only_a_payment_that_cannot_exist_needs_no_cancel(status, error, is_undone) -> None:
+    body = {"error": {"type": "invalid_request_error", **error}}
+    transport = httpx2.MockTransport(lambda _: httpx2.Response(status, json=body))
+    provider = PaymentIntents("https://cards", SecretStr("key"), transport)
+    with nullcontext() if is_undone else pytest.raises(UnknownEffectError):
+        await provider.cancel_unknown("held", 1_530, "GBP", is_old=False)
