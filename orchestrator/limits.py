@@ -25,8 +25,9 @@ BUSINESS_KEY_CHARS_MAX = 256
 # How much of a wrong value its refusal repeats
 ECHO_CHARS_MAX = 80
 
-# C0 and C1, line and paragraph separators, and those that change the direction of text
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
+# C0 and C1, line and paragraph separators, those that change the direction of text, and lone
+# surrogates, which no message or database takes
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 _SHOWN_AS_IS = "\n\t"
 
 

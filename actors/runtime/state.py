@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 from ormsgpack import packb
 
+from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.tables import ANY_LENGTH
 from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, with_extensions
 
@@ -113,6 +114,8 @@ class OperationState(MutableMapping[str, Any]):
     def __setitem__(self, key: str, value: Any) -> None:
         if type(key) is not str:
             raise TypeError(f"a key of the state must be text; got {key!r}")
+        if not (key.isascii() or is_encodable(key)):
+            raise ValueError(f"state[{key!r}]: the key has half of a character: remove it")
         if len(key) > self._batch.key_length_max:
             raise ValueError(
                 f"state[{key[:40]!r}...]: the key has {len(key)} characters, this database takes "
