@@ -135,7 +135,7 @@ class _Participant:
     ) -> BaseModel | Refused | NotYet:
         """Prepare or perform an operation."""
         try:
-            body = _encode(message, call, {"request": _to_json(request)})
+            body = _encode(message, call, request=request)
         except ValueError as error:
             # It has never been sent, and cannot be
             return Refused(ErrorCode.INVALID_INPUT, f"{message}: not possible as JSON: {error}")
@@ -144,9 +144,14 @@ class _Participant:
             return found
         content = found.get("result")
         try:
-            return input_reader(result)({} if content is None else content)
+            read = input_reader(result)({} if content is None else content)
+            # Commit and rollback have to send it back
+            _encode(message, call, result=read)
         except ValidationError as error:
             raise self._error(message, f"its result is wrong: {describe(error)}") from None
+        except ValueError as error:
+            raise self._error(message, f"its result is wrong: {error}") from None
+        return read
 
     async def commit(
         self, message: str, call: Call, request: BaseModel, result: BaseModel
@@ -167,10 +172,16 @@ class _Participant:
     async def _finish(
         self, message: str, call: Call, request: BaseModel, result: BaseModel | None
     ) -> dict[str, Any] | Refused:
-        content = {"request": _to_json(request), "result": _to_json(result)}
-        found = await self._ask(message, call, _encode(message, call, content))
+        try:
+            body = _encode(message, call, request=request, result=result)
+        except ValueError:
+            if result is not None:
+                raise
+            # Its prepare could not be sent either
+            return {}
+        found = await self._ask(message, call, body)
         if isinstance(found, NotYet):
-            raise self._error(message, "not done yet")
+            raise self._error(message, "not done yet", retry_after_ms=found.retry_after_ms)
         return found
 
     async def _ask(
@@ -244,8 +255,10 @@ class _Participant:
             return f"{answered}: compare the secret ({self._variable}) and the clock of both sides"
         return f"{answered}: the requests are not signed, set {self._variable}"
 
-    def _error(self, message: str, problem: str, status: int | None = None) -> UnknownEffectError:
-        return UnknownEffectError(f"{message} at {self._origin}: {problem}", status)
+    def _error(
+        self, message: str, problem: str, status: int | None = None, retry_after_ms: int = 0
+    ) -> UnknownEffectError:
+        return UnknownEffectError(f"{message} at {self._origin}: {problem}", status, retry_after_ms)
 
 
 def _declared(
@@ -316,12 +329,13 @@ def _signer(service: str, secret: str) -> Signer | None:
         raise DefiniteError(error.code, f"HttpService {service!r}: {error.message}") from None
 
 
-def _encode(message: str, call: Call, content: Mapping[str, Any]) -> bytes:
+def _encode(message: str, call: Call, **models: BaseModel | None) -> bytes:
     """Encode a message: the same bytes at every attempt.
 
     Raises:
         ValueError: it cannot be JSON.
     """
+    content = {name: _to_json(model) for name, model in models.items()}
     return json.dumps(
         {"type": message, "key": call.key, **content},
         ensure_ascii=False,

@@ -33,11 +33,14 @@ class UnknownEffectError(IndefiniteError):
 
     Attributes:
         status_code: of the answer, None without one; the provider's circuit breaker reads it.
+        retry_after_ms: how long to wait at least before the next attempt.
     """
 
-    def __init__(self, message: str, status_code: int | None = None) -> None:
+    def __init__(
+        self, message: str, status_code: int | None = None, retry_after_ms: int = 0
+    ) -> None:
         super().__init__(ErrorCode.SERVICE_ERROR, message)
-        self.status_code = status_code
+        self.status_code, self.retry_after_ms = status_code, retry_after_ms
 
 
 class Connections:

@@ -339,3 +339,16 @@ def test_a_subclass_may_have_methods() -> None:
     service = Mixed("loyalty", URL, operations=["award"])
     assert service.operations() == {"count": False, "award": True}
     assert {one.call_ms_max for one in service.bound.values()} == {5_000}
+
+
+@pytest.mark.parametrize("value", [b"\xff", float("nan")])
+async def test_a_request_that_cannot_be_sent_needs_no_undo(value) -> None:
+    async with served(yes()) as server:
+        await ask(award(server.url), Kind.ROLLBACK, JsonObject({"value": value}))
+    assert server.requests == []
+
+
+async def test_a_result_that_no_commit_could_carry_is_no_yes() -> None:
+    async with served(answer(200, b'{"key": "t1-step", "result": {"limit": 1e999}}')) as server:
+        with pytest.raises(IndefiniteError, match="its result is wrong"):
+            await ask(award(server.url), Kind.PREPARE)
