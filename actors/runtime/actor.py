@@ -317,6 +317,7 @@ class ServiceActor(Actor):
             thread=thread,
             provider=provider,
             at_once_max=self._settings.outside_calls_max,
+            confirm=self._confirm if self._store.tables.is_remote else None,
         )
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
         await self._register()
@@ -424,9 +425,9 @@ class ServiceActor(Actor):
         for outcome in outcomes:
             work, reply = outcome.work, outcome.reply
             if reply is None:
-                answered = self._answered() if answered is None else answered
+                answered = self._answered(outcomes) if answered is None else answered
                 if (work.command.transaction, work.command.step) in answered:
-                    # The answer came while the batch ran: the message has to find the row after it
+                    # The answer came after the message was handled, which must find the new row
                     self._pending.append(work)
                 else:
                     self._ask(work, now_ms)
@@ -449,11 +450,11 @@ class ServiceActor(Actor):
                 peer, replies if self._faults is None else self._faults.filter_replies(replies)
             )
 
-    def _answered(self) -> set[Key]:
-        """The steps whose answers from outside wait for the next batch."""
+    def _answered(self, outcomes: list[Outcome]) -> set[Key]:
+        """The steps whose answers from outside are in this batch, or wait for the next one."""
         return {
             (work.command.transaction, work.command.step)
-            for work in self._pending
+            for work in (*self._pending, *(outcome.work for outcome in outcomes))
             if work.answer is not UNASKED
         }
 
@@ -520,7 +521,10 @@ class ServiceActor(Actor):
     async def _confirm_regularly(self) -> None:
         while True:
             await asyncio.sleep(CONFIRM_EVERY_S)
-            await self._writer.result(self._store.tables.confirm)
+            await self._confirm()
+
+    async def _confirm(self) -> None:
+        await self._writer.result(self._store.tables.confirm)
 
     async def _attend_waiting(self) -> None:
         """Look regularly after messages that wait for replies, and steps that wait for decisions.

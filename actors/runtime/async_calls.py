@@ -12,12 +12,13 @@ from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed, undoes
 from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.rpc.http_connections import UnknownEffectError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.user_code import describe_failure, is_app_error, traceback_end
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
     from raytx.actors.runtime.batch import Work
     from raytx.actors.runtime.call_thread import CallThread
@@ -45,6 +46,8 @@ class AsyncCalls:
         provider: learns whether the `async def` handlers reach the provider.
         at_once_max: how many calls run at once; the others wait for their turn. Prepares and
             performs that are `async def` get three quarters of the turns.
+        confirm: returns only if this process still owns the store; None where no successor can
+            run beside it.
     """
 
     def __init__(
@@ -58,10 +61,11 @@ class AsyncCalls:
         thread: CallThread,
         provider: Provider,
         at_once_max: int = CALLS_AT_ONCE_MAX,
+        confirm: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._service, self._operations = service, operations
         self._resume, self._reply, self._crashed = resume, reply, failed
-        self._thread, self._provider = thread, provider
+        self._thread, self._provider, self._confirm = thread, provider, confirm
         self._turns = asyncio.Semaphore(at_once_max)
         # Commits and rollbacks get a turn where the provider lets all new work hang
         self._new_turns = asyncio.Semaphore(max(1, at_once_max * 3 // 4))
@@ -138,9 +142,7 @@ class AsyncCalls:
             if undoes_unknown(command, result):
                 found = await self._undo_unknown(key, operation, command, run)
             else:
-                begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
-                async with self._new_turns if begins else nullcontext(), self._turns:
-                    found = await self._run(operation, command, run)
+                found = await self._run_in_turn(operation, command, run)
         except BaseException as error:
             # Raised by the app's code: the attempt counts as a failure that may pass
             if isinstance(error, asyncio.CancelledError):
@@ -167,6 +169,17 @@ class AsyncCalls:
         self._settled_s.pop(key, None)
         self._cancel(key)
         self._resume(self._calls.answered(key, found))
+
+    async def _run_in_turn(
+        self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
+    ) -> Any:
+        begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
+        waits = self._turns.locked() or (begins and self._new_turns.locked())
+        async with self._new_turns if begins else nullcontext(), self._turns:
+            # A successor may have undone the step meanwhile, and would not do so again
+            if waits and self._confirm and operation.calls_outside and command.kind is Kind.PREPARE:
+                await self._confirm()
+            return await self._run(operation, command, run)
 
     async def _run(
         self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
@@ -228,7 +241,10 @@ class AsyncCalls:
         )
         if waiting := self._calls.failed(key):
             self._cancel(key)
-            self._reply([Outcome(w, call_failed(w.command, code, message)) for w in waiting])
+            wait_ms = error.retry_after_ms if isinstance(error, UnknownEffectError) else 0
+            self._reply(
+                [Outcome(w, call_failed(w.command, code, message, wait_ms)) for w in waiting]
+            )
 
 
 class _TooLongError(TimeoutError):

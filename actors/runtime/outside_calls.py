@@ -192,7 +192,7 @@ def _is_later(command: Command, other: Command) -> bool:
     return other.kind is Kind.PREPARE and command.kind in (Kind.COMMIT, Kind.ROLLBACK)
 
 
-def call_failed(command: Command, code: str, message: str) -> Reply:
+def call_failed(command: Command, code: str, message: str, retry_after_ms: int = 0) -> Reply:
     """Reply that a call has failed; this does not mean that the service has failed."""
     return Reply(
         command.transaction,
@@ -203,6 +203,7 @@ def call_failed(command: Command, code: str, message: str) -> Reply:
         code,
         message,
         calls=1,
+        retry_after_ms=retry_after_ms,
     )
 
 

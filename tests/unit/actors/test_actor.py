@@ -176,8 +176,8 @@ class Rig:
 async def rig_of(tmp_path):
     made = []
 
-    def make(**settings):
-        made.append(Rig(tmp_path, **settings))
+    def make(data=tmp_path, **settings):
+        made.append(Rig(data, **settings))
         return made[-1]
 
     yield make
@@ -426,6 +426,32 @@ async def test_a_repeat_in_the_batch_that_runs_when_the_answer_comes_calls_nothi
     await until(lambda: rig.host._pending)
     release.set()
     assert [reply.code for reply in [*await first, *await second]] == ["LATER", "LATER"]
+    assert purse.asked == 1
+
+
+async def test_a_repeat_in_the_batch_of_the_refusal_makes_no_call(rig_of, monkeypatch):
+    rig, ran, release = rig_of(), threading.Event(), threading.Event()
+
+    def slow(runner, store, works, *more):
+        if works[0].command.operation == "hold":
+            ran.set()
+            release.wait(10)
+        return run_batch(runner, store, works, *more)
+
+    monkeypatch.setattr(host_module, "run_batch", slow)
+    monkeypatch.setattr(host_module, "SHORT_MAX", 0)
+    first = asyncio.create_task(rig.exchange(message(P, operation="lend"), sender="s0"))
+    await until(lambda: purse.asked == 1)
+    other = asyncio.create_task(rig.exchange(message(P, 2), sender="s2"))
+    await until(ran.is_set)
+    second = asyncio.create_task(rig.exchange(message(P, operation="lend", attempt=2), sender="s1"))
+    await until(lambda: len(rig.host._pending) == 1)
+    purse.gate.set()
+    await until(lambda: len(rig.host._pending) == 2)
+    release.set()
+    await other
+    assert [reply.code for reply in [*await first, *await second]] == ["LATER", "LATER"]
+    assert (await rig.one(message(R, operation="lend"))).status is Status.ACK
     assert purse.asked == 1
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import threading
 from collections.abc import Iterator
 from email.message import Message
@@ -11,9 +12,11 @@ from io import BytesIO
 from pathlib import Path
 from urllib.error import HTTPError, URLError
 
+import httpx2
 import pytest
 from pydantic import BaseModel
 
+from raytx import HttpService
 from raytx.actors.runtime import async_calls
 from raytx.actors.runtime.async_calls import AsyncCalls
 from raytx.actors.runtime.batch import BatchRunner, Outcome, RefusedRequest, Work
@@ -26,7 +29,9 @@ from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 
@@ -515,3 +520,58 @@ def test_the_bench_runs_them() -> None:
     bench.rollback("t2", "charge")
     assert bench.service.captured == {"t1-charge"}
     assert bench.service.open == set()
+
+
+def over_http(office: Office, status: int) -> None:
+    """Replace the service by one whose commits and rollbacks get this status."""
+
+    def participant(request: httpx2.Request) -> httpx2.Response:
+        sent = json.loads(request.content)
+        code = 200 if sent["type"] == "charge.prepare" else status
+        return httpx2.Response(code, json={"key": sent["key"]}, headers={"Retry-After": "30"})
+
+    transport = httpx2.MockTransport(participant)
+    office.cards = HttpService("cards", "http://cards", operations=["charge"], transport=transport)
+    office.start()
+
+
+@pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
+async def test_retry_after_reaches_the_shard_after_the_decision_too(office: Office, kind) -> None:
+    over_http(office, 202)
+    await office.ask(Kind.PREPARE)
+    assert (await office.ask(kind)).retry_after_ms == 30_000
+    assert office.row() is RowState.PREPARED
+
+
+HALF_AN_EMOJI = json.loads('"Ada \\ud83d"')
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        lambda _: Refused("DECLINED", HALF_AN_EMOJI),
+        lambda _: Refused(HALF_AN_EMOJI),
+        lambda _: NotYet(HALF_AN_EMOJI),
+        lambda _: ValueError(HALF_AN_EMOJI),
+        lambda _: DefiniteError("E_SERVICE_ERROR", HALF_AN_EMOJI),
+        lambda _: Authorization.model_construct(code=HALF_AN_EMOJI),
+        lambda state: state.update({HALF_AN_EMOJI: 1}),
+        lambda state: state.update(name=HALF_AN_EMOJI),
+        lambda state: state[HALF_AN_EMOJI],
+    ],
+)
+def test_text_that_is_not_utf_8_fails_its_step_only(office: Office, answer) -> None:
+    """A provider may cut a text in the middle of a character."""
+
+    class Odd(OwnCards):
+        def prepare_charge(self, state: State, request: Charge) -> Authorization | Refused | NotYet:
+            found = answer(state)
+            if isinstance(found, Exception):
+                raise found
+            return found or Authorization(code="a")
+
+    office.runner = BatchRunner("cards", Odd().bound, office.store)
+    office.send(Kind.PREPARE)
+    reply = office.replies.get_nowait()
+    assert reply.status is not Status.YES
+    assert reply.message.encode() in encode(reply)

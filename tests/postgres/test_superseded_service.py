@@ -1,0 +1,42 @@
+"""A service's process that runs on beside its successor, and still reaches its provider."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.tables import SupersededError
+from unit.actors.test_actor import OneLoop, P, message, purse, rig_of, until  # noqa: F401 - a fixture
+
+
+@pytest.mark.parametrize("operation", ["lend", "slow"])
+async def test_prepares_that_wait_for_a_turn_do_not_leave(
+    rig_of,  # noqa: F811 - the fixture
+    postgres_url,
+    monkeypatch,
+    operation,
+):
+    """The successor may have undone them for the last time."""
+    ends = []
+    monkeypatch.setattr(OneLoop, "end", lambda _, error: ends.append(error))
+    rig = rig_of(postgres_url, outside_calls_max=1)
+    sent = asyncio.create_task(rig.exchange(*(message(P, n, operation=operation) for n in (1, 2))))
+    await until(lambda: purse.asked)
+    with closing(place_at(postgres_url).open_service("purse", "run")):
+        purse.gate.set()
+        await until(lambda: ends)
+    sent.cancel()
+    assert isinstance(ends[0], SupersededError)
+    assert purse.asked == 1
+
+
+async def test_those_of_the_owner_do(rig_of, postgres_url):  # noqa: F811 - the fixture
+    rig = rig_of(postgres_url, outside_calls_max=1)
+    sent = asyncio.create_task(rig.exchange(*(message(P, n, operation="lend") for n in range(3))))
+    await until(lambda: purse.asked)
+    purse.gate.set()
+    await until(lambda: purse.asked == 3)
+    assert await sent
