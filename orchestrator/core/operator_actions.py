@@ -207,10 +207,10 @@ def check_act(who: object, reason: object, step: object = "") -> str | None:
     if not isinstance(step, str) or len(step) > STEP_CHARS_MAX:
         return f"step: must be the name of a step, at most {STEP_CHARS_MAX} characters"
     for name, text in (("who", who), ("reason", reason.replace("\n", "")), ("step", step)):
-        if has_control_characters(text):
-            return f"{name}: must be text without control characters"
         if not is_encodable(text):
             return f"{name}: must be valid UTF-8"
+        if has_control_characters(text):
+            return f"{name}: must be text without control characters"
     return None
 
 

@@ -14,9 +14,10 @@ from unit.actors.test_actor import OneLoop, P, message, purse, rig_of, until  # 
 
 @pytest.mark.parametrize("operation", ["lend", "slow"])
 async def test_prepares_that_wait_for_a_turn_do_not_leave(
+    # First, so that it is undone after the actor is closed: the real `end` exits
+    monkeypatch,
     rig_of,  # noqa: F811 - the fixture
     postgres_url,
-    monkeypatch,
     operation,
 ):
     """The successor may have undone them for the last time."""

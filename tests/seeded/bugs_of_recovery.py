@@ -115,8 +115,8 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._load_input",
-                "txn.input = saga.decode_input(txn.begun.input)",
-                "txn.input = saga.sample(0)",
+                "txn.input = txn.saga.decode_input(txn.begun.input)",
+                "txn.input = txn.saga.sample(0)",
             ),
         ),
     ),
