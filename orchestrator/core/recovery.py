@@ -11,7 +11,7 @@ record may be what crashes its shard, or may only have been open beside the one 
 suspects are tried one at a time: marked in the log, then resumed while the other suspects wait. A
 suspect that does no harm loses its mark. A shard that finds a mark after a crash quarantines that
 transaction: no user code runs for it any more. Commits and rollbacks need no user code in the
-shard, so they wait for no trial.
+shard, so they wait for no trial: a committed suspect is tried when it has a request to build.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from raytx.orchestrator.core.effects import LogEvent, Subscriber, ask_to_retry, 
 from raytx.orchestrator.core.ids import began_ms_of, partition_of
 from raytx.orchestrator.core.records import Decided, Decision, Parked, State, StoredTransaction
 from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.core.transaction import OpenTransactions, Transaction, outcome_of
+from raytx.orchestrator.core.transaction import OpenTransactions, Phase, Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
-# How long a suspect is tried alone at most
+# How long an undecided suspect is tried alone at most
 TRIAL_MS = 2_000
 # The step of a Parked record that concerns the whole transaction
 WHOLE_TRANSACTION = ""
@@ -60,9 +60,11 @@ class Recovery:
         self._open, self._protocol = open_transactions, protocol
         self._sagas, self._quarantine_after = sagas, quarantine_after
         self._queue = RecoveryQueue()
-        self._suspects: deque[PendingRecovery] = deque()
+        protocol.request_trial = self._request_trial
+        # By id, in the order of their trials
+        self._suspects: dict[str, _Suspect] = {}
         # The suspect that is tried now, and until when; 0 until its mark is durable
-        self._trial: PendingRecovery | None = None
+        self._trial: _Suspect | None = None
         self._trial_ends_ms = 0
 
     def take_over(self, transactions: Iterable[StoredTransaction]) -> int:
@@ -74,7 +76,6 @@ class Recovery:
         restored = [self._restore(stored) for stored in transactions]
         self._queue.add(pending for pending in restored if pending.may_resume)
         self._resume_next()
-        self._start_trial()
         return len(restored)
 
     def answer(
@@ -114,57 +115,62 @@ class Recovery:
         if (
             self._trial is None
             or record.code != ErrorCode.SUSPECT
-            or record.transaction != self._trial[0].id
+            or record.transaction != self._trial.txn.id
         ):
             return
         txn, stored = self._trial
-        self._trial_ends_ms = self._protocol.now_ms + TRIAL_MS
-        self._protocol.arm_tick(self._protocol.now_ms + INTERVAL_MS)
         txn.suspect = False
-        if not self._is_open(txn):
-            return
-        if txn.queued:
+        if stored is not None and self._is_open(txn):
+            self._trial_ends_ms = self._protocol.now_ms + TRIAL_MS
+            self._protocol.arm_tick(self._protocol.now_ms + INTERVAL_MS)
             self._resume(txn, stored)
-        else:
+            return
+        if self._is_open(txn) and txn.performs_waiting:
             self._load_input(txn)
             self._protocol.perform_ready(txn)
+            # A builder that still lacks a result gets a trial of its own
+            txn.suspect = any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values())
+        self._end_trial(txn)
 
     def tick(self) -> None:
         """Resume the next batch; when a suspect's trial is over, start the next one's."""
         self._resume_next()
-        if self._trial is None or not self._trial_ends_ms:
+        if self._trial is None:
             return
-        txn, stored = self._trial
-        if self._is_open(txn):
-            has_run = txn.decided is not None and not (stored.decided and txn.performs_waiting)
-            if not has_run and self._protocol.now_ms < self._trial_ends_ms:
-                self._protocol.arm_tick(self._protocol.now_ms + INTERVAL_MS)
-                return
-            self._unmark(txn)
-        self._trial, self._trial_ends_ms = None, 0
-        self._start_trial()
+        txn, now_ms = self._trial.txn, self._protocol.now_ms
+        is_over = self._trial_ends_ms and (txn.decided is not None or now_ms >= self._trial_ends_ms)
+        if is_over or not self._is_open(txn):
+            self._end_trial(txn)
+        elif self._trial_ends_ms:
+            self._protocol.arm_tick(now_ms + INTERVAL_MS)
 
     def _resume_next(self) -> None:
         for txn, stored in self._queue.take(self._protocol.now_ms, self._is_open):
-            # Otherwise its trial came first
-            if txn.queued:
-                self._resume(txn, stored)
+            self._resume(txn, stored)
         if self._queue.next_ms is not None:
             self._protocol.arm_tick(self._queue.next_ms)
 
     def _is_open(self, txn: Transaction) -> bool:
         return self._open.by_id.get(txn.id) is txn
 
+    def _request_trial(self, txn: Transaction, stored: StoredTransaction | None = None) -> None:
+        if not self._is_on_trial(txn):
+            self._suspects[txn.id] = _Suspect(txn, stored)
+            self._start_trial()
+
     def _start_trial(self) -> None:
         while self._trial is None and self._suspects:
-            txn, stored = self._suspects.popleft()
-            if txn.id in self._open.by_id:
-                self._trial = PendingRecovery(txn, stored)
-                self._mark(
-                    txn,
-                    ErrorCode.SUSPECT,
-                    f"open at {stored.recoveries} recoveries without progress: tried alone",
-                )
+            suspect = self._suspects.pop(next(iter(self._suspects)))
+            if self._is_open(suspect.txn):
+                self._trial = suspect
+                why = f"open at {self._quarantine_after} or more recoveries without progress"
+                self._mark(suspect.txn, ErrorCode.SUSPECT, f"{why}: tried alone")
+
+    def _end_trial(self, txn: Transaction) -> None:
+        if self._is_open(txn):
+            self._unmark(txn)
+        self._trial, self._trial_ends_ms = None, 0
+        self._start_trial()
 
     def _restore_now(self, stored: StoredTransaction) -> Transaction:
         """Restore a stored transaction and resume it at once, unless it waits for a trial."""
@@ -189,9 +195,9 @@ class Recovery:
                     "its shard crashed while it was tried alone: no user code runs for it",
                 )
         pending = PendingRecovery(txn, stored)
-        if self._is_suspect(txn, stored):
-            txn.suspect = True
-            self._suspects.append(pending)
+        txn.suspect = self._is_suspect(txn, stored)
+        if not pending.may_resume:
+            self._request_trial(txn, stored)
         return pending
 
     def _is_suspect(self, txn: Transaction, stored: StoredTransaction) -> bool:
@@ -270,7 +276,7 @@ class Recovery:
         )
 
     def _is_on_trial(self, txn: Transaction) -> bool:
-        return self._trial is not None and self._trial[0] is txn
+        return self._trial is not None and self._trial.txn is txn
 
     def _mark(self, txn: Transaction, code: ErrorCode, message: str) -> None:
         """Park the whole transaction, in the log and for operators."""
@@ -330,6 +336,13 @@ class PendingRecovery(NamedTuple):
     def may_resume(self) -> bool:
         """Whether it has work to do without a trial: a decided suspect sends its commits."""
         return not self.txn.suspect or self.stored.decided is not None
+
+
+class _Suspect(NamedTuple):
+    """A transaction to try alone; `stored` is None for a committed one, which has been resumed."""
+
+    txn: Transaction
+    stored: StoredTransaction | None
 
 
 class RecoveryQueue:

@@ -6,6 +6,7 @@ durable, a participant replied, the log stored a decision, a timer is due.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from raytx.orchestrator.core.counters import Counts
@@ -78,6 +79,8 @@ class TwoPhaseCommit:
         self.counts = Counts()
         # Services that get no prepare and no perform, since an operator paused them
         self.paused: frozenset[str] = frozenset()
+        # Set by `Recovery`: gets a committed suspect when it has a request to build
+        self.request_trial: Callable[[Transaction], None]
         self._timers = timers
         self._open = open_transactions
 
@@ -537,6 +540,7 @@ class TwoPhaseCommit:
 
     def _perform(self, txn: Transaction, progress: StepProgress) -> None:
         if txn.suspect:
+            self.request_trial(txn)
             return
         if txn.quarantined:
             self._park(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raytx.orchestrator.core.effects import Lookup, Subscriber
+from raytx.orchestrator.core.effects import Effects, Lookup, Subscriber
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import Inquiry, Kind, Status
 from raytx.orchestrator.core.records import (
@@ -254,34 +254,38 @@ def test_only_the_performs_of_committed_suspects_wait_for_their_trials(monkeypat
         no_user_code.delattr(Saga, "decode_input")
         bench = committed_suspects(3)
         assert sent(bench.adopted) == [("a", "COMMIT", 1)] * 3
+        marks = Effects()
         for commit in commands(bench.adopted):
-            assert not bench.reply(commit, Status.ACK, result=encode_plain(1)).commands
-    marks = bench.adopted
+            marks.include(bench.reply(commit, Status.ACK, result=encode_plain(1)))
+    assert (codes(marks), sent(marks)) == ([("Parked", "E_SUSPECT")], [])
+    # No trial waits for a time, or for the service's answer
     for _ in range(3):
-        (perform,) = commands(bench.stored(marks))
-        assert (perform.transaction, perform.kind) == (marks.records[-1].transaction, Kind.PERFORM)
-        # The next trial does not wait for the service's answer
-        assert bench.core.next_due_ms <= bench.now_ms + INTERVAL_MS
-        marks = bench.tick(INTERVAL_MS)
+        marked, marks = marks.records[-1].transaction, bench.stored(marks)
+        assert [(one.transaction, one.kind) for one in commands(marks)] == [(marked, Kind.PERFORM)]
     assert codes(marks) == [("Parked", "")]
 
 
-def test_a_trial_lasts_its_full_time_while_a_request_is_not_built() -> None:
-    bench = committed_suspects(1)
-    bench.stored(bench.adopted)
-    assert not bench.tick(TRIAL_MS - 1).records
-    assert codes(bench.tick(INTERVAL_MS + 1)) == [("Parked", "")]
-
-
-def test_a_suspect_whose_trial_comes_before_its_turn_is_resumed_once() -> None:
-    others = [stored_transaction(n + 2, Decision.ABORT) for n in range(BATCH_MAX)]
+def test_each_builder_of_a_suspect_runs_under_its_mark_however_late_its_result_comes() -> None:
     bench = CoreBench(
-        saga(step("a"), step("t", "a", after_commit=True)),
-        [*others, stored_transaction(1, Decision.COMMIT, recoveries=2)],
+        saga(step("a"), step("t", "a", after_commit=True), step("u", "t", after_commit=True)),
+        [stored_transaction(1, Decision.COMMIT, recoveries=2)],
         quarantine_after=2,
     )
-    assert sent(bench.stored(bench.adopted)) == [("a", "COMMIT", 1)]
-    assert not bench.tick(INTERVAL_MS).commands
+    effects = bench.adopted
+    for name in "tu":
+        assert not bench.tick(2 * TRIAL_MS).records
+        marks = bench.reply(commands(effects)[0], Status.ACK, result=encode_plain(1))
+        assert (codes(marks), sent(marks)) == ([("Parked", "E_SUSPECT")], [])
+        effects = bench.stored(marks)
+        assert (codes(effects), sent(effects)) == ([("Parked", "")], [(name, "PERFORM", 1)])
+
+
+def test_a_suspect_whose_partition_came_back_is_not_marked_for_its_earlier_self() -> None:
+    bench = suspects(1, 2)
+    bench.stored(bench.adopted)
+    bench.core.drop_partitions([5], NOW_MS)
+    bench.core.take_partitions({5: 4}, [stored_transaction(2, Decision.COMMIT)], NOW_MS)
+    assert not bench.tick(INTERVAL_MS).records
 
 
 def test_other_marks_do_not_begin_a_trial() -> None:
@@ -313,8 +317,8 @@ def test_suspects_that_moved_to_another_shard_are_skipped() -> None:
 def test_a_suspect_that_a_caller_asks_for_waits_for_its_trial() -> None:
     bench = CoreBench(quarantine_after=2)
     effects = asked(bench, stored_transaction(1, recoveries=2))
-    assert (effects.records, effects.commands) == ([], {})
-    assert bench.core.open_count == 1
+    assert (codes(effects), effects.commands) == ([("Parked", "E_SUSPECT")], {})
+    assert sent(bench.stored(effects)) == [("a", "PREPARE", 1)]
 
 
 def test_a_transaction_of_an_undeployed_version_is_parked() -> None:
