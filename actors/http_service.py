@@ -145,8 +145,9 @@ class _Participant:
         content = found.get("result")
         try:
             read = input_reader(result)({} if content is None else content)
-            # Commit and rollback have to send it back
-            _encode(message, call, result=read)
+            if message.endswith(".prepare"):
+                # Commit and rollback have to send it back
+                _encode(message, call, result=read)
         except ValidationError as error:
             raise self._error(message, f"its result is wrong: {describe(error)}") from None
         except ValueError as error:
@@ -174,11 +175,10 @@ class _Participant:
     ) -> dict[str, Any] | Refused:
         try:
             body = _encode(message, call, request=request, result=result)
-        except ValueError:
-            if result is not None:
-                raise
-            # Its prepare could not be sent either
-            return {}
+        except ValueError as error:
+            # An earlier version of the model may have been sent, so something may be held
+            problem = f"not possible as JSON: {error}; fix the model, or resolve the step"
+            raise self._error(message, problem) from None
         found = await self._ask(message, call, body)
         if isinstance(found, NotYet):
             raise self._error(message, "not done yet", retry_after_ms=found.retry_after_ms)

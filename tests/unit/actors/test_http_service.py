@@ -342,9 +342,10 @@ def test_a_subclass_may_have_methods() -> None:
 
 
 @pytest.mark.parametrize("value", [b"\xff", float("nan")])
-async def test_a_request_that_cannot_be_sent_needs_no_undo(value) -> None:
+async def test_a_rollback_that_cannot_be_sent_says_what_to_do(value) -> None:
     async with served(yes()) as server:
-        await ask(award(server.url), Kind.ROLLBACK, JsonObject({"value": value}))
+        with pytest.raises(IndefiniteError, match="fix the model, or resolve the step"):
+            await ask(award(server.url), Kind.ROLLBACK, JsonObject({"value": value}))
     assert server.requests == []
 
 
@@ -352,3 +353,5 @@ async def test_a_result_that_no_commit_could_carry_is_no_yes() -> None:
     async with served(answer(200, b'{"key": "t1-step", "result": {"limit": 1e999}}')) as server:
         with pytest.raises(IndefiniteError, match="its result is wrong"):
             await ask(award(server.url), Kind.PREPARE)
+        performs = HttpService("loyalty", server.url, after_commit=["award"])
+        assert await ask(performs, Kind.PERFORM) == JsonObject({"limit": float("inf")})
