@@ -107,9 +107,7 @@ class Settings(_Strict):
     quarantine_after: int = Field(
         default=5,
         ge=1,
-        description=(
-            "after this many recoveries without progress, no user code runs for a transaction"
-        ),
+        description=("after this many recoveries without progress, a transaction is tried alone"),
     )
     repeats_per_s: int = Field(
         default=100,
