@@ -4,41 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import os
-import shutil
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from playwright._impl._driver import compute_driver_executable
 
+from providers.loyalty import NEW, OLD, loyalty
 from raytx import HttpService, Refused
 from raytx.actors.http_service import JsonObject
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.errors import IndefiniteError
-
-PROGRAM = Path(__file__).resolve().parents[3] / "docs" / "examples" / "loyalty.mjs"
-# Playwright, which the console's tests need, brings a Node of its own
-NODE = shutil.which("node") or compute_driver_executable()[0]
-OLD, NEW = (f"whsec_{base64.b64encode(byte * 32).decode()}" for byte in (b"o", b"n"))
-
-
-@contextmanager
-def loyalty(ledger: Path, secrets: str = OLD) -> Iterator[str]:
-    """Run the participant; yields its URL."""
-    process = subprocess.Popen(
-        [NODE, PROGRAM, "0", ledger],
-        env=os.environ | {"LOYALTY_SECRETS": secrets},
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    with process:
-        try:
-            yield process.stdout.readline().strip()
-        finally:
-            process.kill()
 
 
 def send(url: str, kind: Kind, step: str, amount: int = 300, secret: str = OLD):

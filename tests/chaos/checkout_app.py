@@ -1,0 +1,23 @@
+"""The shop with providers, where an order also costs a point at the participant in Node."""
+
+import os
+from dataclasses import replace
+
+from raytx import App, HttpService, Step
+from raytx.actors.shop import with_providers as shop
+
+loyalty = HttpService("loyalty", os.environ["LOYALTY_URL"], operations=["redeem"])
+redeem = Step(
+    name="redeem",
+    service="loyalty",
+    # An account for each order: none runs out, so that every prepare holds a point
+    request=lambda context: {"customer": context.input.order_id, "amount": 1},
+    compensation="give_back",
+)
+place_order = replace(shop.place_order, steps=[redeem, *shop.place_order.steps])
+
+app = App(
+    services=[*shop.app.services, loyalty],
+    sagas=[place_order, shop.return_items, shop.open_books],
+    opening=shop.app.opening,
+)
