@@ -61,6 +61,25 @@ ROUNDS = {Name.METRICS: 7}
 ROUNDS_USUAL = 3
 STDERR = Console(stderr=True)
 
+# Options of single benchmarks
+Only = Annotated[list[System] | None, typer.Option(help="systems: compare raytx only with these.")]
+OtherOrders = Annotated[int, typer.Option(min=1, help="systems: orders for the slower ones.")]
+Transactions = Annotated[
+    list[int] | None, typer.Option(min=1, help="history: transactions stored before; repeatable.")
+]
+Retention = Annotated[
+    int, typer.Option(min=1, help="history: age of the oldest transaction, and the retention.")
+]
+Counts = Annotated[
+    list[int] | None,
+    typer.Option(min=1, max=64, help="shards: number of orchestrators; repeatable."),
+]
+Rate = Annotated[
+    float,
+    typer.Option(min=0, help="latency: half of the capacity, in orders/s; 0: measure it first."),
+]
+Strace = Annotated[bool, typer.Option(help="cost: count system calls, too, in separate runs.")]
+
 cli = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False)
 
 
@@ -96,32 +115,13 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
             "--dir", metavar="DIR", help="Directory for temporary data: a real disk, no tmpfs."
         ),
     ] = "",
-    only: Annotated[
-        list[System] | None, typer.Option(help="systems: compare raytx only with these.")
-    ] = None,
-    other_orders: Annotated[
-        int, typer.Option(min=1, help="systems: orders for the slower ones.")
-    ] = 3_000,
-    transactions: Annotated[
-        list[int] | None,
-        typer.Option(min=1, help="history: transactions stored before; repeatable."),
-    ] = None,
-    retention_s: Annotated[
-        int, typer.Option(min=1, help="history: age of the oldest transaction, and the retention.")
-    ] = 604_800,
-    count: Annotated[
-        list[int] | None,
-        typer.Option(min=1, max=64, help="shards: number of orchestrators; repeatable."),
-    ] = None,
-    rate: Annotated[
-        float,
-        typer.Option(
-            min=0, help="latency: half of the capacity, in orders/s; 0: measure it first."
-        ),
-    ] = 0.0,
-    strace: Annotated[  # noqa: FBT002
-        bool, typer.Option(help="cost: count system calls, too, in separate runs.")
-    ] = True,
+    only: Only = None,
+    other_orders: OtherOrders = 3_000,
+    transactions: Transactions = None,
+    retention_s: Retention = 604_800,
+    count: Counts = None,
+    rate: Rate = 0.0,
+    strace: Strace = True,  # noqa: FBT002
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,  # noqa: FBT002
 ) -> None:
     """See `HELP`."""
@@ -144,20 +144,22 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
         rate_per_s=rate,
         strace=strace,
     )
-    try:
-        ok = _compare(name, plan, asked, rounds or ROUNDS.get(name, ROUNDS_USUAL), as_json=as_json)
-    except (FailedRunError, RaytxError) as error:
-        STDERR.print(f"error {error}", style="red", markup=False)
-        raise typer.Exit(1) from None
+    ok = _compare(name, plan, asked, rounds or ROUNDS.get(name, ROUNDS_USUAL), as_json=as_json)
     raise typer.Exit(0 if ok else 1)
 
 
 def _compare(
     name: Name, plan: Plan, asked: BenchmarkOptions, rounds: int, *, as_json: bool
 ) -> bool:
-    with ExitStack() as undo:
-        comparison = Preparation(plan, asked, progress=_progress, undo=undo).comparison(name.value)
-        found = alternate(comparison.sides, rounds, execute, _progress)
+    try:
+        with ExitStack() as undo:
+            comparison = Preparation(plan, asked, progress=_progress, undo=undo).comparison(
+                name.value
+            )
+            found = alternate(comparison.sides, rounds, execute, _progress)
+    except (FailedRunError, RaytxError) as error:
+        STDERR.print(f"error {error}", style="red", markup=False)
+        return False
     if as_json:
         typer.echo(json.dumps(to_json(name.value, comparison, found)))
     else:

@@ -29,6 +29,50 @@ Nodes = Annotated[
         min=3, max=16, help="Instead: kill one of so many nodes on PostgreSQL every 30 s."
     ),
 ]
+Minutes = Annotated[
+    float,
+    typer.Option(min=0.1, max=600, help="Time for faults; start, recovery and checks add to it."),
+]
+Zombies = Annotated[
+    int | None,
+    typer.Option(min=1, help="Instead: lose this many cluster nodes whose actors keep running."),
+]
+Partitions = Annotated[
+    int | None,
+    typer.Option(
+        min=1, help="Instead: partition nodes this many times (root: network namespaces)."
+    ),
+]
+Failovers = Annotated[
+    int | None,
+    typer.Option(min=1, help="Instead: fail a PostgreSQL of its own over this many times."),
+]
+Lag = Annotated[
+    int,
+    typer.Option(
+        min=0, max=30_000, help="How far the standby of --failovers lags; 0: synchronous."
+    ),
+]
+KeptData = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="DIR",
+        parser=parse_data,
+        help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
+    ),
+]
+Faults = Annotated[
+    str | None,
+    typer.Option(metavar="KIND,...", help="Faults such as kill, stop, all; default: most kinds."),
+]
+Over = Annotated[Transport, typer.Option(help="How the deployment's processes call each other.")]
+DiskSize = Annotated[
+    int | None,
+    typer.Option(min=400, help="Put the data on a tmpfs of this size and fill it up, too."),
+]
+LostCalls = Annotated[
+    int, typer.Option(min=0, max=20, help="Percentage of Ray's actor calls that are lost each way.")
+]
 AppPath = Annotated[
     str | None,
     typer.Option(
@@ -42,66 +86,23 @@ cli.add_typer(load_cli, name="load", rich_help_panel=PROVE)
 
 @cli.command("chaos", rich_help_panel=PROVE)
 def break_deployment(  # noqa: PLR0917 - typer reads the options from the parameters
-    minutes: Annotated[
-        float,
-        typer.Option(
-            min=0.1, max=600, help="Time for faults; start, recovery and checks add to it."
-        ),
-    ] = 1.0,
+    minutes: Minutes = 1.0,
     nodes: Nodes = None,
-    zombies: Annotated[
-        int | None,
-        typer.Option(
-            min=1, help="Instead: lose this many cluster nodes whose actors keep running."
-        ),
-    ] = None,
-    partitions: Annotated[
-        int | None,
-        typer.Option(
-            min=1, help="Instead: partition nodes this many times (root: network namespaces)."
-        ),
-    ] = None,
-    failovers: Annotated[
-        int | None,
-        typer.Option(min=1, help="Instead: fail a PostgreSQL of its own over this many times."),
-    ] = None,
-    lag_ms: Annotated[
-        int,
-        typer.Option(
-            min=0, max=30_000, help="How far the standby of --failovers lags; 0: synchronous."
-        ),
-    ] = 0,
+    zombies: Zombies = None,
+    partitions: Partitions = None,
+    failovers: Failovers = None,
+    lag_ms: Lag = 0,
     seed: Annotated[
         int, typer.Option(help="Seed of the fault plan, the orders and simulated failures.")
     ] = 1,
-    data: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            parser=parse_data,
-            help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
-        ),
-    ] = None,
-    faults: Annotated[
-        str | None,
-        typer.Option(
-            metavar="KIND,...", help="Faults such as kill, stop, all; default: most kinds."
-        ),
-    ] = None,
+    data: KeptData = None,
+    faults: Faults = None,
     shards: Annotated[int, typer.Option(min=1, max=64, help="Number of orchestrators.")] = 2,
     concurrency: Annotated[int, typer.Option(min=1, max=100_000, help="Orders in flight.")] = 128,
     lines: Annotated[str, typer.Option(metavar="MIN-MAX", help="Lines per order.")] = "1-3",
-    transport: Annotated[
-        Transport, typer.Option(help="How the deployment's processes call each other.")
-    ] = Transport.DIRECT,
-    disk_mb: Annotated[
-        int | None,
-        typer.Option(min=400, help="Put the data on a tmpfs of this size and fill it up, too."),
-    ] = None,
-    rpc_percent: Annotated[
-        int,
-        typer.Option(min=0, max=20, help="Percentage of Ray's actor calls that are lost each way."),
-    ] = 0,
+    transport: Over = Transport.DIRECT,
+    disk_mb: DiskSize = None,
+    rpc_percent: LostCalls = 0,
     app: AppPath = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -142,14 +143,7 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
 
 @cli.command(rich_help_panel=PROVE)
 def demo(
-    data: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            parser=parse_data,
-            help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
-        ),
-    ] = None,
+    data: KeptData = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
 ) -> None:
     """Place a shop's orders, kill an orchestrator meanwhile, recover, audit; exit 0 if all is ok.

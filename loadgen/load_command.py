@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from contextlib import redirect_stdout
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
@@ -159,119 +160,144 @@ Report = Annotated[
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="Result that --save or --json wrote.")]
 
 
+# Typer reads the options from the fields, and runs the command by calling the class
 @load_cli.callback()
-def load(  # noqa: PLR0917 - typer reads the options from the parameters
-    context: typer.Context,
-    workload: Workload = "retail",
-    orders: Orders = None,
-    concurrency: Concurrency = 256,
-    rate: Rate = None,
-    duration: Duration = None,
-    warm_up: WarmUp = None,
-    arrivals: Arrivals = None,
-    processes: Processes = 1,
-    find_capacity: Find = False,  # noqa: FBT002
-    p99_ms: P99 = None,
-    shards: Shards = None,
-    transport: Over = None,
-    data: Data = DATA_DEFAULT,
-    seed: Seed = 1,
-    trace: TraceFile = None,
-    lines: Lines = None,
-    stock_share: Share = None,
-    returns: Returns = False,  # noqa: FBT002
-    skip_bad: SkipBad = False,  # noqa: FBT002
-    fault: Faults = None,
-    patience: Patience = 120.0,
-    history: HistoryFile = None,
-    watch: WatchToo = False,  # noqa: FBT002
-    chaos: Chaos = None,
-    app: App = None,
-    save: Save = None,
-    report: Report = None,
-    as_json: Json = False,  # noqa: FBT002
-    dry_run: Dry = False,  # noqa: FBT002
-    encoding: Encoding = None,
-    decimal: Decimals = None,
-    date_order: Dates = None,
-    time_unit: Unit = None,
-    sheet: Sheet = None,
-    column: Columns = None,
-) -> None:
+@dataclass(frozen=True, kw_only=True)
+class LoadCommand:
     """Place orders under load, audit the stores, check the history; exit 0 if all is ok.
 
     Example: raytx load --orders 5000 --concurrency 64
     """
-    if context.invoked_subcommand is not None:
-        return
-    with report_errors(as_json=as_json), quiet_stdout():
+
+    context: typer.Context
+    workload: Workload = "retail"
+    orders: Orders = None
+    concurrency: Concurrency = 256
+    rate: Rate = None
+    duration: Duration = None
+    warm_up: WarmUp = None
+    arrivals: Arrivals = None
+    processes: Processes = 1
+    find_capacity: Find = False
+    p99_ms: P99 = None
+    shards: Shards = None
+    transport: Over = None
+    data: Data = DATA_DEFAULT
+    seed: Seed = 1
+    trace: TraceFile = None
+    lines: Lines = None
+    stock_share: Share = None
+    returns: Returns = False
+    skip_bad: SkipBad = False
+    fault: Faults = None
+    patience: Patience = 120.0
+    history: HistoryFile = None
+    watch: WatchToo = False
+    chaos: Chaos = None
+    app: App = None
+    save: Save = None
+    report: Report = None
+    as_json: Json = False
+    dry_run: Dry = False
+    encoding: Encoding = None
+    decimal: Decimals = None
+    date_order: Dates = None
+    time_unit: Unit = None
+    sheet: Sheet = None
+    column: Columns = None
+
+    def __post_init__(self) -> None:
+        if self.context.invoked_subcommand is not None:
+            return
+        with report_errors(as_json=self.as_json), quiet_stdout():
+            self._check_outputs()
+            plan = self._plan()
+        if self.dry_run:
+            _show_dry_run(plan, as_json=self.as_json)
+        else:
+            self._run(plan)
+
+    def _check_outputs(self) -> None:
         # Ray takes a second to import: only where it is needed, so that --help stays fast.
-        from raytx.loadgen.load import run_load  # noqa: PLC0415
-        from raytx.loadgen.load_plan import LoadPlan  # noqa: PLC0415
-        from raytx.loadgen.prepare import app_for  # noqa: PLC0415
         from raytx.loadgen.results.html_report import check_library  # noqa: PLC0415
 
-        if report is not None:
+        if self.report is not None:
             check_library()
-        if dry_run and (save or report):
+        if self.dry_run and (self.save or self.report):
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT, "--dry-run has no result to keep: drop --save and --report"
             )
-        _check_places(data, save, report)
-        table = TableFormat(
-            encoding=encoding,
-            decimal=None if decimal is None else MARKS[decimal],
-            date_order=date_order,
-            time_unit=time_unit,
-            sheet=sheet,
-            columns=parse_columns(column or []),
+        _check_places(self.data, self.save, self.report)
+
+    def _plan(self) -> LoadPlan:
+        from raytx.loadgen.load_plan import LoadPlan  # noqa: PLC0415 - as above
+        from raytx.loadgen.prepare import app_for  # noqa: PLC0415
+
+        table = self._table_format()
+        bound_ms, warm_up_s = parse_search(self.p99_ms, self.warm_up, find=self.find_capacity)
+        schedule = parse_arrivals(
+            self.rate,
+            self.duration,
+            self.seed,
+            warm_up_s=warm_up_s,
+            trace=self.arrivals,
+            table=table,
         )
-        if table != TableFormat() and trace is None and arrivals is None:
+        return LoadPlan(
+            data=self.data,
+            app=app_for(self.workload, self.data, self.app),
+            workload=self.workload,
+            orders=self.orders,
+            concurrency=self.concurrency,
+            arrivals=schedule,
+            warm_up_s=warm_up_s,
+            duration_s=None if schedule else self.duration,
+            processes=self.processes,
+            capacity_p99_ms=bound_ms,
+            shards=self.shards,
+            transport=self.transport,
+            seed=self.seed,
+            trace=self.trace,
+            lines=parse_lines(self.lines),
+            stock_share=parse_share(self.stock_share),
+            returns=self.returns,
+            skip_bad=self.skip_bad,
+            table=table,
+            faults=parse_faults(self.fault or []),
+            patience_s=self.patience,
+            history=self.history,
+            watch=self.watch,
+            chaos=self.chaos,
+        )
+
+    def _table_format(self) -> TableFormat:
+        table = TableFormat(
+            encoding=self.encoding,
+            decimal=None if self.decimal is None else MARKS[self.decimal],
+            date_order=self.date_order,
+            time_unit=self.time_unit,
+            sheet=self.sheet,
+            columns=parse_columns(self.column or []),
+        )
+        if table != TableFormat() and self.trace is None and self.arrivals is None:
             options = "--encoding, --decimal, --date-order, --time-unit, --sheet and --column"
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT,
                 f"{options} describe a table: give --trace or --arrivals, too",
             )
-        bound_ms, warm_up_s = parse_search(p99_ms, warm_up, find=find_capacity)
-        schedule = parse_arrivals(
-            rate, duration, seed, warm_up_s=warm_up_s, trace=arrivals, table=table
-        )
-        plan = LoadPlan(
-            data=data,
-            app=app_for(workload, data, app),
-            workload=workload,
-            orders=orders,
-            concurrency=concurrency,
-            arrivals=schedule,
-            warm_up_s=warm_up_s,
-            duration_s=None if schedule else duration,
-            processes=processes,
-            capacity_p99_ms=bound_ms,
-            shards=shards,
-            transport=transport,
-            seed=seed,
-            trace=trace,
-            lines=parse_lines(lines),
-            stock_share=parse_share(stock_share),
-            returns=returns,
-            skip_bad=skip_bad,
-            table=table,
-            faults=parse_faults(fault or []),
-            patience_s=patience,
-            history=history,
-            watch=watch,
-            chaos=chaos,
-        )
-        summary = None if dry_run else run_load(plan, Console(emoji=False, stderr=True))
-    if summary is None:
-        _show_dry_run(plan, as_json=as_json)
-        return
-    plain = summary.to_json()
-    try:
-        _show(plain if as_json else summary.render(), as_json=as_json)
-    finally:
-        written = _write(plain, save, report, as_json=as_json)
-    raise typer.Exit(EXIT_BAD if not summary.ok else 0 if written else EXIT_WRONG_USE)
+        return table
+
+    def _run(self, plan: LoadPlan) -> None:
+        with report_errors(as_json=self.as_json), quiet_stdout():
+            from raytx.loadgen.load import run_load  # noqa: PLC0415 - as above
+
+            summary = run_load(plan, Console(emoji=False, stderr=True))
+        plain = summary.to_json()
+        try:
+            _show(plain if self.as_json else summary.render(), as_json=self.as_json)
+        finally:
+            written = _write(plain, self.save, self.report, as_json=self.as_json)
+        raise typer.Exit(EXIT_BAD if not summary.ok else 0 if written else EXIT_WRONG_USE)
 
 
 def _show_dry_run(plan: LoadPlan, *, as_json: bool) -> None:

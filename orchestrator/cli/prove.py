@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from importlib.util import find_spec
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.console import Console
@@ -16,6 +16,10 @@ from raytx.orchestrator.cli.options import Json
 from raytx.orchestrator.cli.output import EXIT_BAD, report_errors
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
+
+if TYPE_CHECKING:
+    from raytx.orchestrator.testing.run_all import Plan, Results
+    from raytx.orchestrator.testing.simulation.simulator import Explored
 
 PARTS = ("contract", "sweep", "simulator")
 # How often the progress is printed where stderr is no terminal, in seconds.
@@ -66,11 +70,9 @@ def prove(
 
     Example: raytx test shop.orders:place_order --seeds 5000
     """
-    from raytx.orchestrator.testing.report import progress_line, render, to_json  # noqa: PLC0415
-    from raytx.orchestrator.testing.run_all import Plan, run_all  # noqa: PLC0415
-    from raytx.orchestrator.testing.simulation.simulator import Explored  # noqa: PLC0415
+    from raytx.orchestrator.testing.report import render, to_json  # noqa: PLC0415
+    from raytx.orchestrator.testing.run_all import Plan  # noqa: PLC0415
 
-    err = Console(emoji=False, stderr=True)
     with report_errors(as_json=as_json), interrupted_by_sigterm():
         plan = Plan(
             target,
@@ -84,31 +86,37 @@ def prove(
             disk,
             _database(postgres, on_disk=disk),
         )
-        err.print(
-            f"{target}: {', '.join(plan.parts)}; "
-            + (
-                f"{minutes:g} minutes"
-                if minutes
-                else f"seeds {first_seed} to {first_seed + seeds - 1}"
-            )
-            + "; each seed also chooses the kinds of failures"
-        )
-        began_s, printed_s = time.monotonic(), dict[str, float]()
-        with err.status("") as status:
-
-            def progress(saga: str, explored: Explored) -> None:
-                line, now_s = progress_line(saga, explored), time.monotonic()
-                status.update(line)
-                if not err.is_terminal and now_s - printed_s.get(saga, began_s) >= PROGRESS_S:
-                    printed_s[saga] = now_s
-                    err.print(line, soft_wrap=True)
-
-            results = run_all(plan, progress)
+        results = _run(plan)
     if as_json:
         typer.echo(json.dumps(to_json(plan, results)))
     else:
         Console(emoji=False, file=sys.stdout, soft_wrap=True).print(render(plan, results))
     raise typer.Exit(0 if results.ok else EXIT_BAD)
+
+
+def _run(plan: Plan) -> Results:
+    """Run the plan, and show its progress on stderr."""
+    from raytx.orchestrator.testing.report import progress_line  # noqa: PLC0415
+    from raytx.orchestrator.testing.run_all import run_all  # noqa: PLC0415
+
+    err = Console(emoji=False, stderr=True)
+    seeds = f"seeds {plan.first_seed} to {plan.first_seed + plan.seeds - 1}"
+    budget = f"{plan.minutes:g} minutes" if plan.minutes else seeds
+    err.print(
+        f"{plan.target}: {', '.join(plan.parts)}; {budget}; "
+        "each seed also chooses the kinds of failures"
+    )
+    began_s, printed_s = time.monotonic(), dict[str, float]()
+    with err.status("") as status:
+
+        def progress(saga: str, explored: Explored) -> None:
+            line, now_s = progress_line(saga, explored), time.monotonic()
+            status.update(line)
+            if not err.is_terminal and now_s - printed_s.get(saga, began_s) >= PROGRESS_S:
+                printed_s[saga] = now_s
+                err.print(line, soft_wrap=True)
+
+        return run_all(plan, progress)
 
 
 def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:

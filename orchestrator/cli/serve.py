@@ -32,52 +32,59 @@ SECRET_VARIABLE = "RAYTX_WEBHOOK_SECRET"  # noqa: S105 - a name
 # Packages of the extra `serve`
 PACKAGES = ("httpx2", "itsdangerous", "jinja2", "starlette", "uvicorn")
 
+Host = Annotated[
+    str,
+    typer.Option(
+        help="Address to listen on; by default only this machine reaches it. Others need a token."
+    ),
+]
+Port = Annotated[int, typer.Option(min=0, max=65_535, help="0 = any free port.")]
+TokenFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        help=f"Has the bearer token that requests need; else the variable {TOKEN_VARIABLE}.",
+    ),
+]
+AllowedHosts = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME", help="Another host name of this server without a token; repeatable."
+    ),
+]
+Webhooks = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="[SAGA=]URL",
+        help="Send the outcomes of a saga, or of all others, to this URL; repeatable.",
+    ),
+]
+SecretFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", help=f"Signs webhooks (whsec_...); else the variable {SECRET_VARIABLE}."
+    ),
+]
+Address = Annotated[
+    str | None,
+    typer.Option(help="Ray cluster to start a deployment on, if none runs on the directory."),
+]
+
 
 def serve(
     context: typer.Context,
     *,
     data: Data = DATA_DEFAULT,
-    host: Annotated[
-        str,
-        typer.Option(
-            help="Address to listen on; by default only this machine reaches it. Others need a "
-            "token."
-        ),
-    ] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="0 = any free port.")] = PORT_DEFAULT,
-    token_file: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            help=f"Has the bearer token that requests need; else the variable {TOKEN_VARIABLE}.",
-        ),
-    ] = None,
-    allow_host: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME", help="Another host name of this server without a token; repeatable."
-        ),
-    ] = None,
-    webhook: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="[SAGA=]URL",
-            help="Send the outcomes of a saga, or of all others, to this URL; repeatable.",
-        ),
-    ] = None,
-    webhook_secret_file: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE", help=f"Signs webhooks (whsec_...); else the variable {SECRET_VARIABLE}."
-        ),
-    ] = None,
+    host: Host = "127.0.0.1",
+    port: Port = PORT_DEFAULT,
+    token_file: TokenFile = None,
+    allow_host: AllowedHosts = None,
+    webhook: Webhooks = None,
+    webhook_secret_file: SecretFile = None,
     certificate: Certificate = None,
     private_key: PrivateKey = None,
     app: AppPath = None,
-    address: Annotated[
-        str | None,
-        typer.Option(help="Ray cluster to start a deployment on, if none runs on the directory."),
-    ] = None,
+    address: Address = None,
 ) -> None:
     """Accept transactions over HTTP; /docs on its address describes the API.
 

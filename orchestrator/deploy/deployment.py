@@ -251,10 +251,7 @@ def start_deployment(
     """
     place = place_at(data_dir)
     app = checked_app(app_path, settings)
-    if not place.is_shared:
-        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
-    warnings = place.check_location()
-    place.prepare()
+    warnings = [*_prepare(place, app), *(supervision.code.warnings if supervision.code else [])]
     with contextlib.ExitStack() as undo:
         if lock is None:
             lock = place.lock()
@@ -275,11 +272,7 @@ def start_deployment(
         undo.callback(leave)
         launcher = Launcher(place, record, app, head)
         launcher.check_nodes(progress)
-        place.write_record(
-            record := on_head(
-                record, head, [*warnings, *(supervision.code.warnings if supervision.code else [])]
-            )
-        )
+        place.write_record(record := on_head(record, head, warnings))
         if last is not None and not last.own_head:
             kill_actors(last.namespace, actor_names(last))
         undo.callback(kill_actors, record.namespace, actor_names(record))
@@ -291,6 +284,15 @@ def start_deployment(
         undo.pop_all()
     atexit.register(deployment.stop)
     return deployment
+
+
+def _prepare(place: Place, app: App) -> list[str]:
+    """Refuse a place where the app cannot run, else prepare it; returns warnings about it."""
+    if not place.is_shared:
+        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
+    warnings = place.check_location()
+    place.prepare()
+    return warnings
 
 
 def checked_app(app_path: str, settings: Settings | None) -> App:

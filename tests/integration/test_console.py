@@ -61,6 +61,59 @@ def narrow_pages_do_not_scroll_sideways(page, paths):
     page.set_viewport_size(DESK)
 
 
+def find_and_open(page, letters):
+    page.goto("/transactions")
+    page.get_by_text("Filters").click()
+    page.get_by_label("Key", exact=True).fill("to-nobody")
+    page.get_by_role("button", name="Filter").click()
+    assert page.locator("tbody tr").count() == 1
+    page.get_by_role("link", name=letters["nobody"]).click()
+    assert page.locator(".lane").count() == 3
+    page.get_by_text("office.write").click()
+    assert "[redacted]" in page.locator("#step-1").inner_text()
+    narrow_pages_do_not_scroll_sideways(
+        page,
+        [
+            "/",
+            "/transactions",
+            f"/transactions/{letters['nobody']}",
+            "/parked",
+            "/services",
+            "/shards",
+            "/acts",
+            "/login",
+            f"/acts/new?act=retry&id={letters['ann']}",
+        ],
+    )
+
+
+def retry_both(page, client, letters):
+    page.goto("/login?next=/parked")
+    page.get_by_label("Name").fill("ann")
+    page.get_by_role("button", name="Use this name").click()
+    page.get_by_label(f"Select {letters['nobody']}, step post").check()
+    page.get_by_role("button", name="Retry…").click()
+    assert "by ann" in confirm(page, "somebody may have moved in")
+    client.submit("open_office", {"office": "main"}).outcome(60)
+    # The step may have been retried in the meantime
+    page.goto(f"/acts/new?act=retry&id={letters['ann']}")
+    confirm(page, "the office is open again")
+    page.goto(f"/transactions/{letters['ann']}")
+    page.locator("h1 .state-committed").wait_for()
+
+
+def resolve_the_other(page, letters):
+    page.goto(f"/transactions/{letters['nobody']}")
+    page.get_by_role("link", name="Resolve post…").click()
+    assert "by ann" in confirm(page, "posted by hand")
+    page.goto("/acts")
+    actions = [row.split("\t") for row in page.locator("tbody tr").all_inner_texts()]
+    assert [one[1:3] for one in actions if letters["nobody"] in one[3]] == [
+        ["ann", "resolve"],
+        ["ann", "retry"],
+    ]
+
+
 def test_list_filter_open_retry_and_resolve(head, tmp_path):
     data = tmp_path / "data"
     with ExitStack() as deployment:
@@ -83,53 +136,10 @@ def test_list_filter_open_retry_and_resolve(head, tmp_path):
             page.keyboard.press("Tab")
             assert page.evaluate("document.activeElement.textContent") == "Skip to the content"
 
-            page.goto("/transactions")
-            page.get_by_text("Filters").click()
-            page.get_by_label("Key", exact=True).fill("to-nobody")
-            page.get_by_role("button", name="Filter").click()
-            assert page.locator("tbody tr").count() == 1
-            page.get_by_role("link", name=letters["nobody"]).click()
-            assert page.locator(".lane").count() == 3
-            page.get_by_text("office.write").click()
-            assert "[redacted]" in page.locator("#step-1").inner_text()
-            narrow_pages_do_not_scroll_sideways(
-                page,
-                [
-                    "/",
-                    "/transactions",
-                    f"/transactions/{letters['nobody']}",
-                    "/parked",
-                    "/services",
-                    "/shards",
-                    "/acts",
-                    "/login",
-                    f"/acts/new?act=retry&id={letters['ann']}",
-                ],
-            )
-
-            page.goto("/login?next=/parked")
-            page.get_by_label("Name").fill("ann")
-            page.get_by_role("button", name="Use this name").click()
-            page.get_by_label(f"Select {letters['nobody']}, step post").check()
-            page.get_by_role("button", name="Retry…").click()
-            assert "by ann" in confirm(page, "somebody may have moved in")
-            client.submit("open_office", {"office": "main"}).outcome(60)
-            # The step may have been retried in the meantime
-            page.goto(f"/acts/new?act=retry&id={letters['ann']}")
-            confirm(page, "the office is open again")
-            page.goto(f"/transactions/{letters['ann']}")
-            page.locator("h1 .state-committed").wait_for()
+            find_and_open(page, letters)
+            retry_both(page, client, letters)
             wait_until(lambda: found(data, key="to-ann")[0].ended_ms)
-
-            page.goto(f"/transactions/{letters['nobody']}")
-            page.get_by_role("link", name="Resolve post…").click()
-            assert "by ann" in confirm(page, "posted by hand")
-            page.goto("/acts")
-            actions = [row.split("\t") for row in page.locator("tbody tr").all_inner_texts()]
-            assert [one[1:3] for one in actions if letters["nobody"] in one[3]] == [
-                ["ann", "resolve"],
-                ["ann", "retry"],
-            ]
+            resolve_the_other(page, letters)
 
             deployment.close()
             page.goto("/")

@@ -110,14 +110,7 @@ class SimulatedCluster:
         self.worked: set[str] = set()
         self.answers: list[Answer] = []
         self.trace: list[tuple[int, str, str]] = []
-        self.service_faults: Mapping[str, FaultSettings] = {}
-        if options.decline or options.transient:
-            faults = FaultSettings(
-                seed=rng.between("service", 1, 1 << 30),
-                decline=options.decline,
-                transient=options.transient,
-            )
-            self.service_faults = {service.name: faults for service in self.app.services}
+        self.service_faults = self._choose_service_faults()
         # Time, order, process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
         self._order = self._calls = 0
@@ -228,6 +221,16 @@ class SimulatedCluster:
             held = self.rng.shuffled("thaw", held)
         for action in held:
             self.after(0, process, action)
+
+    def _choose_service_faults(self) -> Mapping[str, FaultSettings]:
+        if not self.options.decline and not self.options.transient:
+            return {}
+        faults = FaultSettings(
+            seed=self.rng.between("service", 1, 1 << 30),
+            decline=self.options.decline,
+            transient=self.options.transient,
+        )
+        return {service.name: faults for service in self.app.services}
 
     def _make_process(self, role: str, number: int) -> SimulatedProcess:
         if role == "log":
