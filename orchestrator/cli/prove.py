@@ -25,14 +25,32 @@ PARTS = ("contract", "sweep", "simulator")
 # How often the progress is printed where stderr is no terminal, in seconds.
 PROGRESS_S = 60.0
 
+Target = Annotated[
+    str,
+    typer.Argument(
+        metavar="MODULE:SAGA", help="A saga; or MODULE:APP for all its sagas with an example."
+    ),
+]
+Postgres = Annotated[
+    str | None,
+    typer.Option(
+        metavar="URL", help="Run sweep and schedules in a scratch schema of this database."
+    ),
+]
+IgnoredKeys = Annotated[
+    list[str] | None,
+    typer.Option(metavar="PREFIX", help="Contract: keys of the state that may differ; repeatable."),
+]
+IgnoredAttributes = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME", help="Contract: attribute of a service that may change; repeatable."
+    ),
+]
+
 
 def prove(
-    target: Annotated[
-        str,
-        typer.Argument(
-            metavar="MODULE:SAGA", help="A saga; or MODULE:APP for all its sagas with an example."
-        ),
-    ],
+    target: Target,
     *,
     seeds: Annotated[
         int, typer.Option(min=1, help="Number of random schedules for each saga.")
@@ -52,18 +70,15 @@ def prove(
     disk: Annotated[
         bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
     ] = False,
-    postgres: Annotated[
-        str | None,
-        typer.Option(
-            metavar="URL", help="Run sweep and schedules in a scratch schema of this database."
-        ),
-    ] = None,
+    postgres: Postgres = None,
     workers: Annotated[
         int, typer.Option(min=1, max=64, help="Processes that run schedules in parallel.")
     ] = 1,
     app: Annotated[
         str, typer.Option(metavar="MODULE:APP", help="App of the saga, if it is in another module.")
     ] = "",
+    ignore_key: IgnoredKeys = None,
+    ignore_attribute: IgnoredAttributes = None,
     as_json: Json = False,
 ) -> None:
     """Test a saga under crashes and lost, repeated and late messages; exit 0 if no check fails.
@@ -85,6 +100,8 @@ def prove(
             workers,
             disk,
             _database(postgres, on_disk=disk),
+            ignore_key or (),
+            ignore_attribute or (),
         )
         results = _run(plan)
     if as_json:

@@ -17,6 +17,7 @@ from raytx.orchestrator.testing import (
     check_service,
     explore,
     given,
+    provider_books,
     sweep,
     tell,
 )
@@ -38,6 +39,7 @@ __all__ = [
     "check_service",
     "explore",
     "given",
+    "provider_books",
     "sweep",
     "tell",
 ]

@@ -13,6 +13,20 @@ from raytx.orchestrator.testing.run_all import Plan, Results
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport
 from raytx.orchestrator.testing.simulation.simulator import Explored, tell
 
+# By their letters in docs/contributing.md
+GUARANTEES = {
+    "A": "all or nothing",
+    "C": "the services' audits pass",
+    "D": "one durable decision",
+    "F": "superseded shards get no answer",
+    "H": "nothing stays held",
+    "K": "callers get the true outcome",
+    "L": "every transaction ends",
+    "M": "steps follow the ledger's table",
+    "R": "stored data is right",
+    "X": "each effect happens once",
+}
+
 
 def render(plan: Plan, done: Results) -> RenderableType:
     """Render a table, and every violation with its trace."""
@@ -112,26 +126,32 @@ def _violations(plan: Plan, done: Results) -> list[str]:
     violations = [str(report) for report in done.contracts if not report.ok]
     for name, swept in done.sweeps.items():
         if swept.violation is not None:
-            guarantee, text = swept.violation.violation or ("", "")
             where = [swept.violation.points[point - 1] for point in swept.violation.trial.crashes]
+            options = f"--only sweep --pairs {'all' if plan.pairs is None else plan.pairs}"
             violations.append(
                 f"{name}, crash sweep: {swept.violation.trial} {where}\n"
                 f"{tell(swept.violation.trace)}\n"
-                f"guarantee {guarantee} was broken: {text}"
+                f"{_broken(swept.violation.violation)}\n{_replay(plan, options)}"
             )
     if done.shrunk is not None:
         name, run = done.shrunk
-        guarantee, text = run.violation or ("", "")
-        replay = (
-            f"{f'--app {plan.app} ' if plan.app else ''}--only simulator "
-            f"--first-seed {run.seed} --seeds 1{' --disk' if plan.on_disk else ''}"
-        )
-        if plan.postgres:
-            replay += f" --postgres {shlex.quote(plan.postgres.text)}"
+        disk = " --disk" if plan.on_disk else ""
+        options = f"--only simulator --first-seed {run.seed} --seeds 1{disk}"
         violations.append(
             f"{name}, seed {run.seed}: {run.options}\n"
             f"with the faults {run.fired}\n{tell(run.trace)}\n"
-            f"guarantee {guarantee} was broken: {text}\n"
-            f"replay: raytx test {plan.target} {replay}"
+            f"{_broken(run.violation)}\n{_replay(plan, options)}"
         )
     return violations
+
+
+def _broken(violation: tuple[str, str] | None) -> str:
+    assert violation is not None
+    letter, text = violation
+    return f"guarantee {letter} ({GUARANTEES[letter]}) was broken: {text}"
+
+
+def _replay(plan: Plan, options: str) -> str:
+    app = f" --app {plan.app}" if plan.app else ""
+    postgres = f" --postgres {shlex.quote(plan.postgres.text)}" if plan.postgres else ""
+    return f"replay: raytx test {plan.target}{app} {options}{postgres}"

@@ -46,6 +46,7 @@ class Plan:
         on_disk: whether schedules use the real databases on simulated disks: slower, but with more
             kinds of disk faults.
         postgres: a database in which sweep and schedules run, in scratch schemas.
+        ignore_keys, ignore_attributes: see `check_app`.
     """
 
     target: str
@@ -58,6 +59,8 @@ class Plan:
     workers: int = 1
     on_disk: bool = False
     postgres: DatabaseUrl | None = None
+    ignore_keys: Sequence[str] = ()
+    ignore_attributes: Sequence[str] = ()
 
     @property
     def chunk(self) -> int:
@@ -151,7 +154,12 @@ def _run_all(plan: Plan, progress: Progress) -> Results:
     if "contract" in plan.parts:
         began_s = time.monotonic()
         used = {step.service for name in names for step in app.saga(name).steps}
-        results.contracts = check_app(app, services=used)
+        results.contracts = check_app(
+            app,
+            services=used,
+            ignore_keys=plan.ignore_keys,
+            ignore_attributes=plan.ignore_attributes,
+        )
         results.elapsed_s["contract"] = time.monotonic() - began_s
     if "sweep" in plan.parts:
         began_s = time.monotonic()

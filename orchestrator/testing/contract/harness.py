@@ -93,7 +93,10 @@ class SideEffectCheck:
         """Check that nothing was kept on the service object."""
         changed = self._attributes.changed()
         names = ", ".join(f"self.{name}" for name in changed)
-        problem = f"{handler} changed {names}: only the state is stored and rolled back"
+        problem = (
+            f"{handler} changed {names}: only the state is stored and rolled back "
+            "(exempt a client with --ignore-attribute, or ignore_attributes=)"
+        )
         self.verdicts.expect(
             Rule.KEEPS_NOTHING, not changed, operation, problem, request=request, sent=sent
         )

@@ -60,11 +60,9 @@ class Finding:
 
     def __str__(self) -> str:
         often = f" ({self.times} times; the first one:)" if self.times > 1 else ""
-        lines = [
-            f"{self.operation}: {self.told}{often}",
-            f"  rule     {self.rule.value}",
-            f"  request  {short(self.request)}",
-        ]
+        lines = [f"{self.operation}: {self.told}{often}", f"  rule     {self.rule.value}"]
+        if self.request is not None:
+            lines.append(f"  request  {short(self.request)}")
         lines.extend(f"  state    {line}" for line in self.difference)
         lines.extend(f"  sent     {line}" for line in self.sent)
         return "\n".join([*lines, f"  replay   {self.replay}"])

@@ -54,6 +54,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from _answers(cluster, log)
         yield from _contents(cluster, log, readers)
         yield from (("H", text) for text in cluster.outside.left(readers, log.watermark_ms))
+        yield from (("H", text) for text in cluster.outside.wrong_holds(cluster.decisions))
     finally:
         for reader in readers.values():
             reader.close()

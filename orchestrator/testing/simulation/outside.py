@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.core.records import Decided, Decision
 from raytx.orchestrator.core.saga import decode_plain
+from raytx.orchestrator.testing.simulation.provider_books import HoldState, ProviderBooks
 
 if TYPE_CHECKING:
     from raytx.orchestrator.core.messages import Command
@@ -29,13 +32,16 @@ class Outside:
         calls: how many there were.
         effects: the request of the first call for each step; a repeated call must have the same
             request, so that it changes nothing more.
-        held: what `async def` handlers have authorized at providers, and whether it is captured.
+        held: what `async def` handlers have authorized at providers, and whether it is captured,
+            if each handler does what its name says.
+        books: by service, what the handlers have really done, where a stand-in records it.
     """
 
     def __init__(self) -> None:
         self.calls = 0
         self.effects: dict[Effect, bytes] = {}
         self.held: dict[Effect, bool] = {}
+        self.books: defaultdict[str, ProviderBooks] = defaultdict(ProviderBooks)
         # Idempotency keys that providers have seen: a request with the same one does nothing again
         self._keys: set[str] = set()
         self._by_hand: set[Effect] = set()
@@ -99,6 +105,19 @@ class Outside:
             if row is None or row.state not in _SETTLED or row.request != decode_plain(request):
                 where = f"{effect.service} called outside for {effect.transaction} {effect.step}"
                 yield f"{where}, and nothing undid it: {_describe(row)}"
+
+    def wrong_holds(self, decisions: Mapping[str, Decided]) -> Iterator[str]:
+        """Yield what the stand-ins' books have at rest that disagrees with a decision."""
+        for service, books in self.books.items():
+            for name, hold in books.holds.items():
+                decision = decisions[hold.transaction].decision
+                due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
+                effect = Effect(service, hold.transaction, hold.step)
+                if hold.state is not due and effect not in self._by_hand:
+                    yield (
+                        f"the provider of {service} has {name!r} {hold.state}, not {due}: step "
+                        f"{hold.step} of {hold.transaction}, whose decision is {decision.name}"
+                    )
 
 
 def _row_of(effect: Effect, readers: Mapping[str, LedgerReader]) -> LedgerRow | None:

@@ -482,8 +482,10 @@ class _Request:
 
     def _arrive(self) -> None:
         service, error, returned = self._service, None, None
+        books = service.cluster.outside.books[service.role]
         try:
-            returned = _loop().finish(self._call())
+            with books.opened_for(self._command.transaction, self._command.step):
+                returned = _loop().finish(self._call())
         except Exception as raised:  # noqa: BLE001 - the handler's caller gets it
             error = raised
         if error is None and not isinstance(returned, Refused | NotYet):

@@ -1,0 +1,65 @@
+"""cards.py of the guide passes `raytx test`, and fails it with each usual mistake of a handler."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from raytx.loadgen.cli import cli
+
+GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "guide.md").read_text()
+(SOURCE,) = re.findall(r"^```python\n# cards\.py\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)
+VOID = "await self.company.void(order=call.key, idempotency_key=call.request_key)"
+CAPTURE = "await self.company.capture(result.id, idempotency_key=call.request_key)"
+MISTAKES = {
+    "no void": (VOID, "pass"),
+    "no void without a result": (VOID, f"result and {VOID}"),
+    "void of another order": (VOID, VOID.replace("call.key", "call.request_key")),
+    "one key for all voids": (VOID, VOID.replace("call.request_key", "call.key")),
+    "capture for a void": (VOID, f"{CAPTURE} if result else {VOID}"),
+    "no capture": (CAPTURE, "pass"),
+    "void for a capture": (CAPTURE, VOID),
+    "one key for all requests": ("call.request_key", "call.key"),
+}
+
+
+@pytest.fixture
+def raytx_test(tmp_path, monkeypatch):
+    def run(source, *options):
+        (tmp_path / "guide_cards.py").write_text(source)
+        monkeypatch.syspath_prepend(tmp_path)
+        return CliRunner().invoke(cli, ["test", "guide_cards:charge", *options])
+
+    yield run
+    sys.modules.pop("guide_cards", None)
+
+
+def test_the_example_passes(raytx_test):
+    ended = raytx_test(SOURCE, "--seeds", "60", "--pairs", "0")
+    assert ended.exit_code == 0, ended.output
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_shows_in_the_books(raytx_test, mistake):
+    ended = raytx_test(SOURCE.replace(*MISTAKES[mistake]), "--only", "simulator")
+    assert ended.exit_code == 1, ended.output
+    assert "the provider of cards has 'auth-" in ended.stdout
+
+
+def test_the_sweep_prints_the_command_that_repeats_it(raytx_test):
+    source = SOURCE.replace(*MISTAKES["no capture"])
+    first = raytx_test(source, "--only", "sweep,simulator")
+    _, options = first.stdout.split("replay: raytx test guide_cards:charge ")
+    assert "guarantee H (nothing stays held) was broken" in first.stdout
+    assert raytx_test(source, *options.split()).stdout == first.stdout
+
+
+def test_a_client_may_change_where_that_is_declared(raytx_test):
+    source = SOURCE.replace(VOID, f"self.company.last = call.key; {VOID}")
+    refused = raytx_test(source, "--only", "contract")
+    assert refused.exit_code == 1
+    assert "--ignore-attribute" in refused.stdout
+    assert "request  None" not in refused.stdout
+    assert raytx_test(source, "--only", "contract", "--ignore-attribute", "company").exit_code == 0
