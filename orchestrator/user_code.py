@@ -70,7 +70,7 @@ def describe_failure(error: BaseException) -> str:
     if isinstance(cause, SyntaxError):
         return text
     # An exception from a library's task has no line of the app, but a group around it may
-    raised = next((one for one in (cause, *groups) if failed_in_app(one)), cause)
+    raised = max((cause, *groups), key=lambda one: (_has_own_line(one), failed_in_app(one)))
     steps = traceback.extract_tb(raised.__traceback__)
     if not steps:
         return text
@@ -147,9 +147,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _own_step(files: Sequence[str]) -> int:
     """The index of the traceback's last step in the app's own code; -1 if there is none."""
-    own = [
-        number for number, file in enumerate(files) if not _is_raytx(file) and not _is_library(file)
-    ]
+    own = [number for number, file in enumerate(files) if _is_own(file)]
     if own:
         return own[-1]
     # The app may be an installed package: that of the first code that raytx called
@@ -159,6 +157,16 @@ def _own_step(files: Sequence[str]) -> int:
         (number for number, file in enumerate(files) if package and _package(file) == package),
         default=-1,
     )
+
+
+def _has_own_line(error: BaseException) -> bool:
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(_is_own(frame.f_code.co_filename) for frame, _ in frames)
+
+
+def _is_own(file: str) -> bool:
+    """Whether it is the app's: neither of raytx nor installed."""
+    return not _is_raytx(file) and not _is_library(file)
 
 
 def _is_raytx(file: str) -> bool:

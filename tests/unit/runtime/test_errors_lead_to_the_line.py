@@ -10,6 +10,7 @@ import socket
 import sys
 import urllib.request
 
+import httpx2
 import pytest
 from pydantic import BaseModel
 
@@ -133,37 +134,43 @@ def test_raytx_test_names_the_line(monkeypatch, service, definition, place):
     )
 
 
-async def by_asyncio():
+async def by_asyncio(port):
     async with asyncio.timeout(1):
-        await asyncio.open_connection("127.0.0.1", 9)
+        await asyncio.open_connection("127.0.0.1", port)
 
 
-async def by_a_blocking_library():
-    urllib.request.urlopen("http://127.0.0.1:9/", timeout=1)  # noqa: ASYNC210
+async def by_a_blocking_library(port):
+    urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=1)  # noqa: ASYNC210
 
 
-async def by_http_client():
-    await asyncio.to_thread(http.client.HTTPConnection("127.0.0.1", 9, timeout=1).connect)
+async def by_http_client(port):
+    await asyncio.to_thread(http.client.HTTPConnection("127.0.0.1", port, timeout=1).connect)
 
 
-async def by_a_datagram():
+async def by_a_datagram(port):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.sendto(b"x", ("127.0.0.1", 9))
+        sock.sendto(b"x", ("127.0.0.1", port))
 
 
-async def by_a_unix_socket():
+async def by_a_unix_socket(port):
     await asyncio.open_unix_connection("/nowhere")
 
 
-async def by_its_name():
+async def by_its_name(port):
     try:
         async with asyncio.TaskGroup() as group:
-            group.create_task(asyncio.get_running_loop().getaddrinfo("localhost", 9))
+            group.create_task(asyncio.get_running_loop().getaddrinfo("localhost", port))
     except Exception:  # noqa: BLE001 - as a careful author writes it
         return "no"
 
 
+async def by_a_task_of_a_library(port):
+    async with httpx2.AsyncClient(trust_env=False) as client:
+        await client.get(f"http://127.0.0.1:{port}/")
+
+
 CALLS = [
+    by_a_task_of_a_library,
     by_asyncio,
     by_a_blocking_library,
     by_http_client,
@@ -173,16 +180,24 @@ CALLS = [
 ]
 
 
+@pytest.fixture
+def port():
+    """One that refuses connections, and that no other program can have."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
+
+
 @pytest.mark.parametrize("call", CALLS)
-def test_a_call_outside_is_stopped_where_time_is_simulated(monkeypatch, call):
+def test_a_call_outside_is_stopped_where_time_is_simulated(monkeypatch, call, port):
     loop = VirtualTimeLoop()
     with pytest.raises((OutsideCall, BaseExceptionGroup)):
-        loop.finish(call())
+        loop.finish(call(port))
     loop.close()
 
     class Asking(Shop):
         async def ask_hold(self, request: Order) -> str:
-            return await call()
+            return await call(port)
 
         def prepare_hold(self, state: State, request: Order, answer: str) -> Order | Refused:
             return request
