@@ -19,6 +19,7 @@ from raytx.loadgen.tables.table import (
     counts_up,
     has_width,
     is_empty,
+    is_missing,
     open_tables,
     plain_name,
 )
@@ -163,12 +164,12 @@ def _notes(columns: _Columns) -> Sequence[str]:
         if at != columns.time and plain_name(name) not in _INDEXES
     ]
     notes = []
-    dated = [name for name, cell in others if is_date(cell)]
-    if dated and not is_date(first[columns.time]):
-        taken = columns.header[columns.time].strip()
+    taken = columns.header[columns.time].strip()
+    times = [name for name, cell in others if _may_be_meant(name, cell, instead_of=taken)]
+    if times and not is_date(first[columns.time]):
         notes.append(
             f"--arrivals: the time is taken from {taken!r}; if another column is meant: "
-            f"--column time={dated[0]}"
+            f"--column time={times[0]}"
         )
     counts = [name for name, cell in others if cell.strip().isdecimal()]
     if counts and columns.count < 0:
@@ -178,6 +179,17 @@ def _notes(columns: _Columns) -> Sequence[str]:
             f"if that is a count, pass --column count={counts[0]}"
         )
     return notes
+
+
+def _may_be_meant(name: str, cell: str, instead_of: str) -> bool:
+    """Return whether a column looks more like the time than the column of numbers taken for it."""
+    if plain_name(instead_of) in _INDEXES and is_number(cell):
+        return plain_name(name) not in COUNTS
+    return is_date(cell) or (_is_named_time(name) and not _is_named_time(instead_of))
+
+
+def _is_named_time(name: str) -> bool:
+    return plain_name(_UNIT.sub("", name)) in TIMES
 
 
 def _choose(tables: Sequence[Table], form: TableFormat) -> _Columns:
@@ -247,6 +259,8 @@ def _find_header(head: Sequence[Row]) -> Row | None:
     named = list(map(_has_no_value, rows))
     if not named[0]:
         return None
+    if len(rows) == 1:
+        raise _UnfitError("it has no rows below its header")
     for times in (2, 1):
         for at in range(len(rows) - 1):
             if named[at] and not any(named[at + 1 : at + 1 + times]):
@@ -282,10 +296,12 @@ def _time_column(header: Sequence[str], body: Sequence[Row], chosen: str | None)
     dated = [at for at, cell in enumerate(first[: len(names)]) if is_date(cell)]
     if 0 in dated:
         return 0
-    may_be = is_number(first[0]) and names[0] not in COUNTS and not _counts_rows(names, body)
+    called = dated or [at for at, name in enumerate(header) if _is_named_time(name)]
+    # An index has gaps where rows were filtered out
+    is_index = names[0] in _INDEXES and (called or _counts_rows(names, body))
+    may_be = is_number(first[0]) and names[0] not in COUNTS and not is_index
     if may_be and (not dated or names[0] in TIMES or _rises(body)):
         return 0
-    called = dated or [at for at, name in enumerate(names) if name in TIMES]
     if len(called) == 1:
         return called[0]
     names_shown = ", ".join(repr(name.strip()) for name in header)
@@ -306,28 +322,29 @@ def _rises(body: Sequence[Row]) -> bool:
 
 
 def _counts_rows(names: Sequence[str], body: Sequence[Row]) -> bool:
-    """Return whether the first column is an index and another column may hold the times."""
-    return (
-        names[0] in _INDEXES and any(name not in COUNTS for name in names[1:]) and counts_up(body)
-    )
+    """Return whether the first column counts the rows and another column may hold the times."""
+    return any(name not in COUNTS for name in names[1:]) and counts_up(body)
 
 
 def _count_column(header: Sequence[str], body: Sequence[Row], time: int, chosen: str | None) -> int:
     names = [plain_name(name) for name in header]
     if chosen is not None:
         return _named(names, header, COUNT, chosen)
-    # A column "events" may hold names instead of numbers
     counts = [
         at
         for at, name in enumerate(names)
-        if at != time
-        and name in COUNTS
-        and any(is_number(cell) for row in body for cell in row.cells[at : at + 1])
+        if at != time and name in COUNTS and not _has_words(body, at)
     ]
     if len(counts) > 1 and counts[0] != 1:
         columns = " or ".join(repr(header[at].strip()) for at in counts)
         raise TableError(f"its count column is not clear: choose {columns} by --column count=NAME")
     return counts[0] if counts else -1
+
+
+def _has_words(body: Sequence[Row], at: int) -> bool:
+    """Return whether a column has words and no numbers, as one called "events" may."""
+    cells = [cell for row in body for cell in row.cells[at : at + 1] if not is_missing(cell)]
+    return bool(cells) and not any(map(is_number, cells))
 
 
 def _named(names: Sequence[str], header: Sequence[str], role: str, chosen: str) -> int:

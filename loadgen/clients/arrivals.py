@@ -208,6 +208,14 @@ def read_arrivals(
     trace = ArrivalTrace(
         starts_ns, counts, single, span_ns, played_s, times, seed, notes=found.notes
     )
+    if not 0 < played_s <= SECONDS_MAX:
+        spans = f"it spans {span_ns / NS:,.0f} s"
+        raise _wrong(path, f"{spans}: give a --duration above 0, at most {SECONDS_MAX:,} s")
+    if rate_per_s is None and trace.rate_per_s > RATE_MAX:
+        raise _wrong(
+            path,
+            f"it has {trace.rate_per_s:,.0f} arrivals a second: give a --rate up to {RATE_MAX:,}",
+        )
     # Checks the limits that generated arrivals have, too
     Arrivals(trace.rate_per_s, played_s)
     if trace.expected > ARRIVALS_MAX:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, Self
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from hdrh.histogram import HdrHistogram
+from pydantic import BaseModel, ConfigDict, StrictFloat, ValidationError, field_validator
 
 from raytx.orchestrator.core.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.json_documents import compression_of
 
 RESULT_SCHEMA: Final = 2
 
@@ -129,32 +132,68 @@ class LoadResult(_Part):
             DefiniteError: E_INVALID_INPUT when the file is not a result, or has a schema that this
                 version does not know.
         """
+        plain = _read_json(path)
         try:
-            # From bytes json detects the encoding: Windows' tools write UTF-16, or UTF-8 with a
-            # byte-order mark
-            plain = json.loads(path.read_bytes())
             version = _Version.model_validate(plain).schema_version
-            found = cls.model_validate(plain) if version == RESULT_SCHEMA else None
-        except OSError as error:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"{path} cannot be read: {error.strerror}"
-            ) from None
+            if version != RESULT_SCHEMA:
+                raise _wrong(path, f"has schema {version}, this version knows {RESULT_SCHEMA}")
+            found = cls.model_validate(plain)
+            _Interpreted.model_validate(plain)
         except ValidationError as error:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"{path} is not a result of raytx load: {describe(error)}"
-            ) from None
-        except UnicodeDecodeError:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"{path} is neither UTF-8 nor UTF-16: save it as UTF-8"
-            ) from None
-        except ValueError as error:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"{path} is not a result of raytx load: not JSON: {error}"
-            ) from None
-        if found is None:
-            message = f"{path} has schema {version}, this version knows {RESULT_SCHEMA}"
-            raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+            raise _wrong(path, f"is not a result of raytx load: {describe(error)}") from None
         return found
+
+
+class _InterpretedSettings(BaseModel):
+    warm_up_s: StrictFloat | None = None
+    deployment: dict[str, Any] = {}
+
+
+class _Interpreted(BaseModel):
+    """What page and comparison read from the fields that a result keeps as they were written."""
+
+    settings: _InterpretedSettings
+    latency_histogram: str
+    began_at: str = ""
+
+    @field_validator("latency_histogram")
+    @classmethod
+    def _check_histogram(cls, text: str) -> str:
+        try:
+            HdrHistogram.decode(text)
+        except Exception:  # noqa: BLE001 - the library's errors have no common base
+            raise ValueError("it is cut off or changed") from None
+        return text
+
+    @field_validator("began_at")
+    @classmethod
+    def _check_time(cls, text: str) -> str:
+        if text:
+            datetime.fromisoformat(text)
+        return text
+
+
+def _read_json(path: Path) -> Any:
+    try:
+        data = path.read_bytes()
+    except OSError as error:
+        raise _wrong(path, f"cannot be read: {error.strerror}") from None
+    if not data.strip():
+        raise _wrong(path, "is empty: name a file that --save has written")
+    if compression := compression_of(data):
+        raise _wrong(path, f"is compressed with {compression}: unpack it")
+    try:
+        # From bytes json detects the encoding: Windows' tools write UTF-16, or UTF-8 with a
+        # byte-order mark
+        return json.loads(data)
+    except UnicodeDecodeError:
+        raise _wrong(path, "is neither UTF-8 nor UTF-16: save it as UTF-8") from None
+    except ValueError as error:
+        raise _wrong(path, f"is not a result of raytx load: not JSON: {error}") from None
+
+
+def _wrong(path: Path, problem: str) -> DefiniteError:
+    return DefiniteError(ErrorCode.INVALID_INPUT, f"{path} {problem}")
 
 
 @dataclass(frozen=True, slots=True)

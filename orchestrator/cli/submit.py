@@ -24,6 +24,7 @@ from raytx.orchestrator.cli.submit_report import Outcomes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.json_documents import compression_of
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -35,10 +36,10 @@ IN_FLIGHT_MAX = 1_024
 # How long a submit waits for room while other clients fill the deployment.
 WAIT_MS = 24 * 3_600_000
 _PROGRESS_EVERY = 100
-_DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ": lzma.open,
+_DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
+    "gzip": gzip.open,
+    "bzip2": bz2.open,
+    "xz": lzma.open,
 }
 
 Progress = Callable[[str, int, int], None]
@@ -217,11 +218,8 @@ def _open_twice(file: Path) -> Iterator[IO[bytes]]:
                 shutil.copyfileobj(source, copy)
                 copy.seek(0)
                 source = copy
-            head = source.read(8)
+            unpack = _DECOMPRESSORS.get(compression_of(source.read(8)))
             source.seek(0)
-            unpack = next(
-                (unpack for magic, unpack in _DECOMPRESSORS.items() if head.startswith(magic)), None
-            )
             stream = source if unpack is None else stack.enter_context(unpack(source))
         except OSError as error:
             raise _unreadable(file, error) from None

@@ -25,6 +25,13 @@ _SPACE = " \t\n\ufeff\x1e"
 # The longest token that the end of a chunk can cut: -Infinity, or a surrogate pair as two escapes.
 _TOKEN_CHARS = 12
 _SHOWN_CHARS = 20
+_COMPRESSIONS = {
+    b"\x1f\x8b": "gzip",
+    b"BZh": "bzip2",
+    b"\xfd7zXZ": "xz",
+    b"PK\x03\x04": "zip",
+    b"\x28\xb5\x2f\xfd": "zstd",
+}
 
 
 class Document(NamedTuple):
@@ -70,6 +77,11 @@ def read_document(data: bytes) -> Any:
     return value
 
 
+def compression_of(head: bytes) -> str:
+    """Return the compression that the first bytes of a file show; "" if there is none."""
+    return next((name for mark, name in _COMPRESSIONS.items() if head.startswith(mark)), "")
+
+
 def _items(text: _Text) -> Iterator[Document]:
     first_line = text.line
     text.skip()
@@ -93,6 +105,8 @@ class _Text:
     def __init__(self, stream: IO[bytes]) -> None:
         self._stream, self._ended = stream, False
         head = stream.read(_CHUNK_BYTES)
+        if compression := compression_of(head):
+            raise _wrong(1, f"not JSON: it is compressed with {compression}: unpack it")
         self._encoding = json.detect_encoding(head)
         # A carriage return ends a line, as in an editor. A JSON string contains none.
         self._decoder = io.IncrementalNewlineDecoder(

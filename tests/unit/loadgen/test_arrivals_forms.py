@@ -106,6 +106,12 @@ def test_a_workbook_has_the_same_arrivals(tmp_path):
         "time_ms\n1250\n2500\n2500\n10125\n",
         "ts (us)\n1250000\n2500000\n2500000\n10125000\n",
         ",seconds\n0,1.25\n1,2.5\n2,2.5\n3,10.125\n",
+        # An index with gaps, of a table that was filtered or sorted
+        ",seconds\n3,1.25\n6,2.5\n7,2.5\n11,10.125\n",
+        "Unnamed: 0,t\n9,1.25\n2,2.5\n7,2.5\n1,10.125\n",
+        "id,time_ms\n101,1250\n102,2500\n103,2500\n104,10125\n",
+        "index,when\n3,10:00:01.25\n6,10:00:02.5\n7,10:00:02.5\n11,10:00:10.125\n",
+        ",status\n1.25,ok\n2.5,ok\n2.5,ok\n10.125,ok\n",
         "10:00:01.25\n10:00:02.5\n10:00:02.5\n10:00:10.125\n",
         '"t"\n"1.25"\n"2.5"\n"2.5"\n"10.125"\n',
         "t\n1.25e0\n2.5E0\n2.5\n1.0125e+1\n",
@@ -179,6 +185,11 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ('t,hits\n0,"5\n1,5\n2,5\n', "row 2: a quote mark is opened", None, None),
         ("t,hits\n0,5\n1,NA\n2,5\n", "row 3: 'NA' is not a number of arrivals", None, None),
         ("t,hits\n(s),(n)\n0,5\n1,5\n", r"row 2: '\(s\)' is not a time", None, None),
+        ("t,hits\n0,\n1,\n", "row 2: '' is not a number of arrivals", None, None),
+        ("t,hits\n0,NA\n1,NA\n", "row 2: 'NA' is not a number of arrivals", None, None),
+        ("t,hits\n", "no rows below its header", None, None),
+        ("t\n0\n90000\n", "it spans 90,000 s.*--duration", {}, 90_000),
+        ("t,hits\n0,9000\n0.001,9000\n", "it has 9,000,000 arrivals a second.*--rate", {}, None),
         ("t\nnan\n1\n2\n", "row 2: 'nan' is not a time", None, None),
         ("when\nsoon\n1\n2\n", "row 2: 'soon' is not a time", None, None),
         ("a,b\nc,d\n1,2\n2,2\n", "lines 1 and 2 may both be the header", None, None),
@@ -235,7 +246,19 @@ def test_the_first_column_is_the_time_as_ever_if_it_can_be_and_that_is_told(tmp_
     ]
 
 
+@pytest.mark.parametrize("header", ["order_no,timestamp", "size,time_ms", ",elapsed", "id,elapsed"])
+def test_another_column_that_may_be_the_time_is_named(tmp_path, header):
+    found = read_arrivals(save(tmp_path, f"{header}\n3,0.5\n7,1.5\n"))
+    assert f"--column time={header.partition(',')[2]}" in found.notes[0]
+
+
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
 def test_quotes_that_fit_no_other_separator_do_not_refuse_the_file(tmp_path, separator):
     text = 'second~requests\n0.5~1\n600.5~1\n"1200.5"~1\n"1800.5"~1\n'.replace("~", separator)
     assert len(seconds(read_arrivals(save(tmp_path, text)))) == 4
+
+
+@pytest.mark.parametrize("duration_s", [0.0, -1.0, float("nan"), float("inf")])
+def test_a_duration_in_which_nothing_can_be_played_is_refused(tmp_path, duration_s):
+    with pytest.raises(DefiniteError, match="give a --duration above 0"):
+        read_arrivals(save(tmp_path, counted()), duration_s=duration_s)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
 import json
+import lzma
 import sys
 from array import array
 
@@ -174,7 +177,12 @@ def test_a_second_of_unknown_cpu_is_not_drawn_as_one_without():
 
 @pytest.mark.parametrize(
     ("text", "message"),
-    [("{", "not a result"), ("{}", "schema_version: Field required"), (None, "cannot be read")],
+    [
+        ("{", "not a result"),
+        ("{}", "schema_version: Field required"),
+        (None, "cannot be read"),
+        ("", "is empty"),
+    ],
 )
 def test_a_file_that_is_no_result_is_refused(tmp_path, text, message):
     path = tmp_path / "a.json"
@@ -191,6 +199,31 @@ def test_a_result_is_read_in_the_encodings_that_windows_tools_save(tmp_path, enc
         (json.dumps(summary().to_json(), indent=2).replace("\n", "\r\n") + "\r\n").encode(encoding)
     )
     assert LoadResult.read(path) == result()
+
+
+@pytest.mark.parametrize(("packer", "name"), [(gzip, "gzip"), (bz2, "bzip2"), (lzma, "xz")])
+def test_a_compressed_result_is_named_as_such(tmp_path, packer, name):
+    path = tmp_path / "a.json"
+    path.write_bytes(packer.compress(json.dumps(summary().to_json()).encode()))
+    with pytest.raises(DefiniteError, match=f"compressed with {name}: unpack"):
+        LoadResult.read(path)
+
+
+@pytest.mark.parametrize(
+    ("changed", "field"),
+    [
+        ({"settings": {"warm_up_s": "0.5"}}, "settings.warm_up_s"),
+        ({"settings": {"deployment": None}}, "settings.deployment"),
+        ({"began_at": "22.12.2026 13:36"}, "began_at"),
+        ({"latency_histogram": "HISTFAAAAC"}, "latency_histogram"),
+        ({"latency_histogram": ""}, "latency_histogram"),
+    ],
+)
+def test_what_page_and_comparison_cannot_use_is_refused(tmp_path, changed, field):
+    path = tmp_path / "a.json"
+    path.write_text(json.dumps(summary().to_json() | changed))
+    with pytest.raises(DefiniteError, match=f"not a result of raytx load: {field}"):
+        LoadResult.read(path)
 
 
 def test_another_schema_is_refused(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import zipfile
 
 import pytest
 
@@ -137,3 +138,11 @@ def test_one_document() -> None:
         "a": [1, 2.5, "\xe4"]
     }
     assert json_documents.read_document(b"12") == 12
+
+
+def test_an_archive_is_named_as_such():
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w") as archive:
+        archive.writestr("orders.json", "{}")
+    with pytest.raises(DefiniteError, match="compressed with zip: unpack"):
+        list(read_documents(io.BytesIO(packed.getvalue())))
