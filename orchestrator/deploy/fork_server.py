@@ -95,6 +95,8 @@ def main() -> None:
     # Before Ray is imported, which puts folders of its own first
     worker = ray_worker.find_worker()
     import_module("ray._private.workers.default_worker")
+    # Ray imports it in each worker that gets an actor: a restart would wait for that
+    import_module("pydantic.v1")
     for name in modules:
         import_module(name)
     # Ray 2.52 can set a worker's title only if that was done once before the environment changes.
