@@ -9,9 +9,11 @@ import gc
 import os
 import site
 from collections.abc import Callable, Generator
+from functools import cache
 from pathlib import Path
 
 import pytest
+import typer.main
 
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
@@ -52,6 +54,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 
@@ -68,6 +71,14 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
         )
         changed.setenv("XDG_STATE_HOME", str(path / "state"))
         changed.setenv("HOME", str(path))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def commands_built_once() -> Generator[None]:
+    """Typer's `CliRunner` would build all commands for each call, which takes most of its time."""
+    with pytest.MonkeyPatch.context() as changed:
+        changed.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
         yield
 
 
