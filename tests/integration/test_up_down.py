@@ -27,7 +27,7 @@ from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.warm_workers import PERIOD_S, WARM_WORKERS
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.processes import is_alive
+from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
 UP_S_MAX = 120.0
@@ -272,6 +272,8 @@ def test_everything_killed_under_load_and_up_again(raytx, record, tmp_path, occu
                 os.kill(pid, signal.SIGKILL)
     told = told_in(acknowledged)
     assert len(told) >= 300
+    # A killed process keeps its lock until it has ended
+    assert end_process(record.owner, UP_S_MAX) or not is_alive(record.owner)
     raytx("status", expect=3)
     again = raytx.up()
     assert again["run"] != record.run
