@@ -67,4 +67,6 @@ def test_prometheus_is_told_of_which_deployment_they_are(shop: Shop) -> None:
             for name in shop.deployment.actor_names
             if any(f'actor="{name}"' in line and label in line for line in lines)
         }
-    assert told == set(shop.deployment.actor_names)
+    # Ray's agent goes on without metrics where it cannot listen, and only its log says so
+    agent_log = (_Connection.head.temp_dir / "session_latest/logs/dashboard_agent.log").read_text()
+    assert told == set(shop.deployment.actor_names), agent_log
