@@ -11,8 +11,8 @@ from raytx.loadgen.cli import cli
 
 GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "guide.md").read_text()
 (SOURCE,) = re.findall(r"^```python\n# cards\.py\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)
-VOID = "await self.company.void(order=call.key, idempotency_key=call.request_key)"
-CAPTURE = "await self.company.capture(result.id, idempotency_key=call.request_key)"
+VOID = "await self.provider.void(order=call.key, idempotency_key=call.request_key)"
+CAPTURE = "await self.provider.capture(result.id, idempotency_key=call.request_key)"
 MISTAKES = {
     "no void": (VOID, "pass"),
     "no void without a result": (VOID, f"result and {VOID}"),
@@ -57,9 +57,9 @@ def test_the_sweep_prints_the_command_that_repeats_it(raytx_test):
 
 
 def test_a_client_may_change_where_that_is_declared(raytx_test):
-    source = SOURCE.replace(VOID, f"self.company.last = call.key; {VOID}")
+    source = SOURCE.replace(VOID, f"self.provider.last = call.key; {VOID}")
     refused = raytx_test(source, "--only", "contract")
     assert refused.exit_code == 1
     assert "--ignore-attribute" in refused.stdout
     assert "request  None" not in refused.stdout
-    assert raytx_test(source, "--only", "contract", "--ignore-attribute", "company").exit_code == 0
+    assert raytx_test(source, "--only", "contract", "--ignore-attribute", "provider").exit_code == 0
