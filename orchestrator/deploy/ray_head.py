@@ -13,7 +13,6 @@ import logging
 import os
 import secrets
 import signal
-import socket
 import tempfile
 import threading
 import warnings
@@ -35,6 +34,7 @@ from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
 from raytx.orchestrator.deploy import ray_worker
 from raytx.orchestrator.deploy.fork_server import ForkServer
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
+from raytx.orchestrator.deploy.ports import ReservedPorts
 from raytx.orchestrator.deploy.ray_environment import changes_for_head
 from raytx.orchestrator.deploy.warm_workers import CHANNEL_OPTIONS, WarmWorkers
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
@@ -90,7 +90,8 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
     dashboard, which takes longer than all the rest: it is started last, if at all.
     """
 
-    def __init__(self, temp_dir: Path, dashboard_port: int) -> None:
+    def __init__(self, temp_dir: Path, ports: ReservedPorts, dashboard_port: int) -> None:
+        self._ports = ports
         parameters = RayParams(
             # This is also how many workers start at once
             num_cpus=min(max(os.cpu_count() or 1, 2), 4),
@@ -115,12 +116,17 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
         """Start the API server now and wait until it listens."""
         super().start_api_server(include_dashboard=True, raise_on_failure=True)
 
+    def _get_unused_port(self, _allocated_ports: object = None) -> int:
+        """Reserve the port: Ray 2.52 does not, and runs without metrics if it is taken later."""
+        return self._ports.reserve_any()
+
 
 class _Connection:
     """The process's one connection, and how many use it.
 
     Attributes:
         servers: of an own head.
+        ports: of these servers.
         fork_server: of an own head.
         warm_workers: on an own head.
         ours: whether raytx called ray.init, and so must call ray.shutdown.
@@ -131,6 +137,7 @@ class _Connection:
     lock = threading.RLock()
     head: Head | None = None
     servers: _Servers | None = None
+    ports = ReservedPorts()
     fork_server: ForkServer | None = None
     warm_workers: WarmWorkers | None = None
     users = 0
@@ -311,13 +318,16 @@ def _start(
         changes_for_head(os.environ)
         | {"RAY_preload_python_modules": ",".join(preload), **_authentication(token_path)}
     )
-    port = _free_port(DASHBOARD_PORT) if dashboard else 0
+    ports = _Connection.ports
+    port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
     try:
         with _python_path(python_path), warnings.catch_warnings():
             # Up to Ray 2.5x the head leaves a file open
             warnings.simplefilter("ignore", ResourceWarning)
             _Connection.fork_server = fork_server = ForkServer(temp_dir)
-            _Connection.servers = servers = _in_lasting_thread(lambda: _Servers(temp_dir, port))
+            _Connection.servers = servers = _in_lasting_thread(
+                lambda: _Servers(temp_dir, ports, port)
+            )
             fork_server.start(server_pids()["raylet"], preload)
         _init(servers.gcs_address)
         write_targets(token_path.with_name(TARGETS), agents_of(ray.nodes()))
@@ -447,6 +457,7 @@ def _end_servers(temp_dir: Path) -> None:
     if fork_server is not None:
         fork_server.close()
     remove_head(temp_dir)
+    _Connection.ports.release()
     _Connection.release.set()
 
 
@@ -494,16 +505,6 @@ def _python_path(entries: list[str]) -> Iterator[None]:
             del os.environ["PYTHONPATH"]
         else:
             os.environ["PYTHONPATH"] = before
-
-
-def _free_port(first: int) -> int:
-    for port in range(first, first + 100):
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            with contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", port))
-                return port
-    return 0
 
 
 def _private_directory() -> Path:
