@@ -1,8 +1,7 @@
 """`raytx metrics`: the present metrics, and the dashboard and alert rules that come with raytx."""
 
 from importlib.resources import files
-from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Group, RenderableType
@@ -11,15 +10,11 @@ from rich.text import Text
 
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import print_result, report_errors
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.metric_names import METRICS
-from raytx.orchestrator.telemetry.prometheus import (
-    TARGETS,
-    scrape,
-    to_text,
-    urls_of_cluster,
-    urls_of_targets,
-)
+from raytx.orchestrator.telemetry.prometheus import has_samples, to_text
+
+if TYPE_CHECKING:
+    from raytx.orchestrator.deploy.attachment import Deployment
 
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
 GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
@@ -48,11 +43,14 @@ def metrics(
     if grafana or alerts:
         typer.echo(shipped(GRAFANA if grafana else ALERTS), nl=False)
         return
+    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
+
     with report_errors(as_json=as_json):
+        deployment = attach(data)
         if prometheus:
-            typer.echo(_scrape_own_head(data) or _scrape_cluster(data), nl=False)
+            typer.echo(_prometheus_text(deployment), nl=False)
             return
-        metrics_of = {status["name"]: status.get("figures") for status in _statuses(data)}
+        metrics_of = {status["name"]: status.get("figures") for status in deployment.statuses()}
         print_result({"actors": metrics_of}, tables(metrics_of), as_json=as_json)
 
 
@@ -88,35 +86,12 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
     return Group(values, "", histograms, *lines)
 
 
-def _scrape_own_head(data: Path) -> str:
-    """Scrape the deployment's own Ray head; return "" where it has none."""
-    place = place_at(data)
-    urls = urls_of_targets(place.path / TARGETS) if place.running() is not None else []
-    return scrape(urls, place.token_path.read_text().strip()) if urls else ""
-
-
-def _scrape_cluster(data: Path) -> str:
-    """Scrape the Ray cluster that the deployment has joined, or else ask its actors."""
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-    deployment = attach(data)
-    try:
-        return (
-            scrape(urls_of_cluster())
-            or f"{FALLBACK}\n{to_text(deployment.statuses(), deployment.namespace)}"
-        )
-    finally:
-        deployment.stop()
-
-
-def _statuses(data: Path) -> list[dict[str, Any]]:
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-    deployment = attach(data)
-    try:
-        return deployment.statuses()
-    finally:
-        deployment.stop()
+def _prometheus_text(deployment: "Deployment") -> str:
+    """Return what Ray's agents have, or else the actors' own metrics."""
+    scraped = deployment.scrape()
+    if has_samples(scraped):
+        return scraped
+    return f"{FALLBACK}\n{scraped}{to_text(deployment.statuses(), deployment.namespace)}"
 
 
 def _number(value: float) -> str:

@@ -156,6 +156,14 @@ class Deployment:
             for name in self.actor_names
         ]
 
+    def scrape(self, timeout_s: float = STATUS_S) -> str:
+        """Return the metrics that the agents of Ray's nodes have, in Prometheus' text format.
+
+        A comment names each agent that does not answer in time.
+        """
+        (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
+        return "# no answer from the supervisor\n" if answer is None else answer.decode()
+
     def serves(self) -> bool:
         """Return whether the run that this object knows still serves: it has not restarted."""
         record = self._watch.running()

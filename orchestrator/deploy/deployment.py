@@ -47,6 +47,7 @@ from raytx.orchestrator.deploy.ray_head import (
     open_head,
     own_address,
     own_processes,
+    scrape_nodes,
     server_pids,
     start_dashboard,
 )
@@ -315,6 +316,7 @@ def open_gateway(
     return Gateway(
         partial(RayTransport, record.namespace),
         partial(statuses_of, record),
+        scrape_nodes,
         unused,
         for_any_host=place.is_shared and not record.own_head,
     )

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import ray
+from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.node import Node
 from ray._private.parameter import RayParams
@@ -38,7 +39,7 @@ from raytx.orchestrator.deploy.ports import ReservedPorts
 from raytx.orchestrator.deploy.ray_environment import changes_for_head
 from raytx.orchestrator.deploy.warm_workers import CHANNEL_OPTIONS, WarmWorkers
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, write_targets
+from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -265,6 +266,11 @@ def is_own_node_alive() -> bool:
     """Return whether the cluster still counts on the node that this process has joined it by."""
     own = ray.get_runtime_context().get_node_id()
     return any(node["Alive"] and node["NodeID"] == own for node in ray.nodes())
+
+
+def scrape_nodes(timeout_s: float) -> str:
+    """Return raytx's metrics from the agents of all nodes, in Prometheus' text format."""
+    return scrape(agents_of(ray.nodes()), get_auth_headers_if_auth_enabled({}), timeout_s)
 
 
 def server_pids() -> dict[str, int]:

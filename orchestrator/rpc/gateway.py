@@ -46,6 +46,7 @@ class Gateway:
     Args:
         transport: makes, on the gateway's event loop, the transport to the deployment's actors.
         statuses: returns the status of every actor, within so many seconds.
+        scrape: returns the metrics that Ray's agents have, within so many seconds.
         unused: called when the last user has left, or none has come at all; after that no other is
             let in.
         for_any_host: whether to listen on the node's address, instead of a Unix socket.
@@ -55,12 +56,14 @@ class Gateway:
         self,
         transport: Callable[[], MakePort],
         statuses: Callable[[float], list[dict[str, Any]]],
+        scrape: Callable[[float], str],
         unused: Callable[[], None] | None = None,
         *,
         for_any_host: bool = False,
     ) -> None:
         self._clients_host = "" if for_any_host else this_host()
         self._transport, self._ask_statuses, self._unused = transport, statuses, unused
+        self._scrape_agents = scrape
         self._methods: dict[tuple[str, str], ActorPort] = {}
         self._users: Counter[int] = Counter()
         self._over = False
@@ -68,6 +71,7 @@ class Gateway:
             {
                 "call": self._call,
                 "statuses": self._statuses,
+                "scrape": self._scrape,
                 "stay": self._stay,
                 "leave": self._leave,
                 "users": self._pids,
@@ -114,6 +118,9 @@ class Gateway:
 
     async def _statuses(self, timeout_ms: int) -> bytes:
         return encode(await self._loop.run_in_executor(None, self._ask_statuses, timeout_ms / 1000))
+
+    async def _scrape(self, timeout_ms: int) -> bytes:
+        return (await asyncio.to_thread(self._scrape_agents, timeout_ms / 1000)).encode()
 
     async def _stay(self, pid: int) -> bytes:
         """Count a user until its connection ends; never answered."""

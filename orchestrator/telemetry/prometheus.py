@@ -10,6 +10,8 @@ import json
 import os
 import re
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPException
 from typing import TYPE_CHECKING, Any
 
 from raytx.orchestrator.telemetry.export import samples
@@ -28,22 +30,29 @@ if TYPE_CHECKING:
 
 # File in the data directory that lists the agents, while a deployment runs on its own Ray head.
 TARGETS = "prometheus.json"
-SCRAPE_S_MAX = 5.0
 OWN = RAY_PREFIX + PREFIX
+_AGENTS_AT_ONCE = 64
 # Without the proxy of HTTP_PROXY, which may not reach the agents.
 _WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _COMMENT = re.compile(r"^# (HELP|TYPE) ")
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
-def scrape(urls: Iterable[str], token: str = "") -> str:
-    """The lines of raytx's metrics from all these agents; those that do not answer are left out.
+def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) -> str:
+    """The lines of raytx's metrics from all these agents; a comment names each silent one.
 
     Args:
-        urls: of the agents.
-        token: Ray's authentication token, which agents require from Ray 2.61 on.
+        agents: host:port of each; they are asked at once.
+        headers: with Ray's authentication token, which agents require from Ray 2.61 on.
+        timeout_s: how long to wait for each.
     """
-    return "".join(own_lines(_get(url, token)) for url in urls)
+    with ThreadPoolExecutor(_AGENTS_AT_ONCE) as pool:
+        return "".join(pool.map(lambda agent: _scrape_agent(agent, headers, timeout_s), agents))
+
+
+def has_samples(text: str) -> bool:
+    """Whether a scrape has more than comments."""
+    return any(line.startswith(OWN) for line in text.splitlines())
 
 
 def own_lines(text: str) -> str:
@@ -90,23 +99,6 @@ def write_targets(path: Path, agents: Iterable[str]) -> None:
     draft.replace(path)
 
 
-def urls_of_targets(path: Path) -> list[str]:
-    """The URLs of the agents in such a file; none where there is no file."""
-    try:
-        groups = json.loads(path.read_text())
-    except FileNotFoundError:
-        return []
-    return [f"http://{agent}/metrics" for group in groups for agent in group["targets"]]
-
-
-def urls_of_cluster() -> list[str]:
-    """The URLs of all agents in the cluster that this process is connected to."""
-    # Imported here, since it takes a second, and is not needed for a Ray head that raytx started.
-    import ray  # noqa: PLC0415
-
-    return [f"http://{agent}/metrics" for agent in agents_of(ray.nodes())]
-
-
 def agents_of(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
     """Host and port of the metrics agents of live nodes; `nodes` comes from `ray.nodes()`."""
     return [
@@ -116,15 +108,13 @@ def agents_of(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def _get(url: str, token: str) -> str:
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    request = urllib.request.Request(url, headers=headers)  # noqa: S310 - http, from Ray itself
+def _scrape_agent(agent: str, headers: Mapping[str, str], timeout_s: float) -> str:
+    request = urllib.request.Request(f"http://{agent}/metrics", headers=dict(headers))
     try:
-        with _WITHOUT_PROXY.open(request, timeout=SCRAPE_S_MAX) as response:
-            text: str = response.read().decode()
-            return text
-    except OSError:
-        return ""
+        with _WITHOUT_PROXY.open(request, timeout=timeout_s) as response:
+            return own_lines(response.read().decode())
+    except (OSError, HTTPException) as error:
+        return f"# no answer from {agent}: {' '.join(str(error).split())}\n"
 
 
 def _labels(labels: Mapping[str, str]) -> str:

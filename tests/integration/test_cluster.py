@@ -17,6 +17,7 @@ def test_actors_leave_a_node_that_is_cut_off_from_the_database(site: Site) -> No
     site.raytx(site.worker, "up --address auto --app ticket_desk:app --working-dir source")
     run = place.running().run
     site.raytx(site.head, "up --address auto")
+    assert "ray_raytx_serving{" in site.raytx(site.head, "metrics --prometheus").stdout
     with connect(site.url) as client:
         cut_off = draw(client, 1)["node"]
         site.cut_off(cut_off)

@@ -8,7 +8,6 @@ from integration.shop import Shop, order
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.ray_head import _Connection
 from raytx.orchestrator.telemetry.metrics import series, total
-from raytx.orchestrator.telemetry.prometheus import scrape, urls_of_cluster
 
 SETTINGS = Settings(metrics_ms=100)
 
@@ -46,22 +45,19 @@ def test_every_actor_tells_its_figures(shop: Shop) -> None:
     assert total(payment, "answers", message="commit", status="ack") >= 20
     assert total(payment, "batch_messages") == total(payment, "batch_ms") > 0
     assert total(payment, "held") == total(payment, "in_doubt") == 0
-    # The agent of the only node
-    assert [url.rpartition("/")[2] for url in urls_of_cluster()] == ["metrics"]
 
 
 def test_prometheus_is_told_of_which_deployment_they_are(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
-    token = _Connection.head.token_path.read_text()
     end_s, told = time.monotonic() + 60, set()
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:
         # Ray's workers export every 10 s
         time.sleep(0.2)
-        lines = [
-            line
-            for line in scrape(urls_of_cluster(), token).splitlines()
-            if line.startswith("ray_raytx_serving{")
-        ]
+        # The agent of the shared head also holds the metrics of earlier tests' actors. It goes on
+        # with a scrape that is given up, so short attempts would only slow each other down
+        scraped = shop.deployment.scrape(max(end_s - time.monotonic(), 0.1))
+        assert "# no answer" not in scraped
+        lines = [line for line in scraped.splitlines() if line.startswith("ray_raytx_serving{")]
         told = {
             name
             for name in shop.deployment.actor_names

@@ -146,7 +146,7 @@ class SmallDeployment:
 
     def _open_gateway(self) -> Gateway:
         unused = None if self._keeper else self.unused.set
-        return Gateway(lambda: self.ways, lambda _: [], unused)
+        return Gateway(lambda: self.ways, lambda _: [], lambda _: "", unused)
 
     def _close_gateway(self) -> None:
         for shard in self.ways.shards.values():

@@ -5,23 +5,27 @@ from __future__ import annotations
 import io
 import json
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.cli.metrics import tables
+from raytx.orchestrator.cli.metrics import FALLBACK, tables
 from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.telemetry.prometheus import (
     TARGETS,
     agents_of,
+    has_samples,
     own_lines,
     scrape,
     to_text,
-    urls_of_targets,
     write_targets,
 )
+from unit.deploy.small_deployment import in_a_process
 
 NAMESPACE = "raytx-5a579b33-623dd8d120a0"
 
@@ -73,11 +77,28 @@ def test_of_a_scrape_only_what_is_of_raytx_is_kept() -> None:
     )
 
 
-def test_an_agent_that_does_not_answer_is_left_out() -> None:
+@pytest.mark.parametrize(("listens", "cause"), [(False, "refused"), (True, "timed out")])
+def test_an_agent_that_does_not_answer_is_named(listens, cause) -> None:
     with socket.socket() as silent:
-        # Bound and not listening: the port is this test's, and refuses connections.
         silent.bind(("127.0.0.1", 0))
-        assert scrape([f"http://127.0.0.1:{silent.getsockname()[1]}/metrics"]) == ""
+        if listens:
+            silent.listen()
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        text = scrape([address], {}, timeout_s=0.05)
+    assert text.startswith(f"# no answer from {address}: ")
+    assert cause in text
+    assert not has_samples(text)
+    assert has_samples(f"{text}ray_raytx_open 3\n")
+
+
+def test_an_agent_that_ends_in_the_middle_of_its_answer_is_named() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as agent, ThreadPoolExecutor() as pool:
+        address = f"127.0.0.1:{agent.getsockname()[1]}"
+        scraped = pool.submit(scrape, [address], {}, timeout_s=60)
+        with agent.accept()[0] as connection:
+            connection.recv(4096)
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nray_raytx_open 3")
+    assert scraped.result().startswith(f"# no answer from {address}: ")
 
 
 def test_the_table_shows_values_and_quantiles() -> None:
@@ -97,18 +118,25 @@ def test_what_ships_is_printed_without_a_deployment() -> None:
     assert "alert: RaytxParked" in CliRunner().invoke(cli, ["metrics", "--alerts"]).stdout
 
 
+def test_the_actors_are_asked_where_the_agents_have_nothing(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(Deployment, "statuses", lambda _: [status_of_a_shard()])
+    with in_a_process(tmp_path, 1):
+        printed = CliRunner().invoke(cli, ["metrics", "--prometheus", "--data", str(tmp_path)])
+    assert printed.stdout.splitlines()[0] == FALLBACK
+    assert has_samples(printed.stdout)
+    assert "no answer" not in printed.stdout
+
+
 def test_nothing_runs_is_exit_code_3(tmp_path) -> None:
     assert CliRunner().invoke(cli, ["metrics", "--data", str(tmp_path)]).exit_code == 3
 
 
-def test_prometheus_and_the_command_find_the_agents_in_one_file(tmp_path) -> None:
-    assert urls_of_targets(tmp_path / TARGETS) == []
+def test_prometheus_finds_the_agents_in_one_file(tmp_path) -> None:
     nodes = [
         {"Alive": True, "NodeManagerAddress": "127.0.0.2", "MetricsExportPort": 40807},
         {"Alive": False, "NodeManagerAddress": "127.0.0.2", "MetricsExportPort": 40808},
     ]
     for _ in range(2):
         write_targets(tmp_path / TARGETS, agents_of(nodes))
-    assert urls_of_targets(tmp_path / TARGETS) == ["http://127.0.0.2:40807/metrics"]
     assert [path.name for path in tmp_path.iterdir()] == [TARGETS]
     assert json.loads((tmp_path / TARGETS).read_text()) == [{"targets": ["127.0.0.2:40807"]}]
