@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 from typer.testing import CliRunner
 
+from raytx import Saga
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.ledger import Action
 from raytx.actors.shop import app as shop
@@ -47,6 +48,13 @@ def test_random_schedules(app: App, saga: str) -> None:
     assert explored.schedules > 0.8 * SEEDS
     assert min(explored.committed, explored.aborted) > 0.2 * SEEDS
     assert len(explored.traces) == SEEDS
+
+
+def test_schedules_of_a_saga_with_one_step_count() -> None:
+    whole = trips.saga("book_trip")
+    short = Saga(name="short", input=whole.input, example=whole.example, steps=whole.steps[:1])
+    app = App(trips.services, [short])
+    assert explore(Simulator(Workload(app, "short")), range(10)).schedules > 5
 
 
 @pytest.mark.parametrize(

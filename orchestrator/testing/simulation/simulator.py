@@ -93,8 +93,7 @@ class Explored:
     """The results of a series of schedules.
 
     Attributes:
-        schedules: how many count: services worked for a transaction of several steps, and at least
-            one fault happened.
+        schedules: how many count: a service worked for a transaction, and a fault happened.
         idle: how many do not count.
         traces: digests of the different traces.
         violation: the first failing run; None where all guarantees held.
@@ -139,14 +138,13 @@ def explore(
         until: called after every schedule.
     """
     explored = Explored()
-    steps = len(simulator.workload.saga.steps)
     began = time.process_time()
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     for seed in seeds:
         run = simulator.run(seed)
-        counts = steps > 1 and run.fired and run.worked
+        counts = run.fired and run.worked
         explored.schedules += bool(counts)
         explored.idle += not counts
         explored.committed += run.committed
