@@ -34,7 +34,7 @@ from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, check_open, wanted_c
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DirectoryLock, Place
+from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -118,29 +118,10 @@ def _supervise(
                 progress=lambda text: reporter.send(progress=text),
             )
         except RaytxError as error:
-            if options.code_before:
-                _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
-            # It has served before, and its database is away
-            if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
-                _restart(
-                    options,
-                    lock.pass_on(),
-                    code.digest,
-                    failures=AWAY_FAILURES,
-                    reload_error=options.reload_error,
-                )
+            _retry_start(options, place, lock, code, error)
             raise
         stack.callback(_end, deployment)
-        log_event(
-            "serving",
-            status="serving",
-            address=deployment.record.address,
-            run=deployment.record.run,
-        )
-        if options.reload_error:
-            log_event("reload_failed", level="WARNING", message=options.reload_error)
-        for text in deployment.record.warnings:
-            log_event("exposed", level="WARNING", message=text)
+        _log_serving(deployment.record, options.reload_error)
         remove_other_code(place.path, code.digest)
         reporter.send(serving=deployment.record.namespace)
         reporter.close()
@@ -183,6 +164,35 @@ class _Reporter:
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
+
+
+def _retry_start(
+    options: argparse.Namespace,
+    place: Place,
+    lock: DirectoryLock,
+    code: DeployedCode,
+    error: RaytxError,
+) -> None:
+    """Restart after a failed start if the deployment has served before and can again."""
+    if options.code_before:
+        _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
+    # Its database is away
+    if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
+        _restart(
+            options,
+            lock.pass_on(),
+            code.digest,
+            failures=AWAY_FAILURES,
+            reload_error=options.reload_error,
+        )
+
+
+def _log_serving(record: DeploymentRecord, reload_error: str) -> None:
+    log_event("serving", status="serving", address=record.address, run=record.run)
+    if reload_error:
+        log_event("reload_failed", level="WARNING", message=reload_error)
+    for text in record.warnings:
+        log_event("exposed", level="WARNING", message=text)
 
 
 def _reload(

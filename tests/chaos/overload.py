@@ -188,6 +188,31 @@ def judge(report: dict[str, Any]) -> list[str]:
     return wrong
 
 
+def latency_figures(
+    latencies: list[tuple[int, int]], options: argparse.Namespace
+) -> dict[str, Any]:
+    """Return percentiles during the overload and after it, from each order's start and end."""
+    change_ns = min((began for began, _ in latencies), default=0) + options.seconds * 1_000_000_000
+    return {
+        "latency_ms_during": percentiles(
+            [(end - began) / 1e6 for began, end in latencies if began < change_ns]
+        ),
+        "latency_ms_after": percentiles(
+            [(end - began) / 1e6 for began, end in latencies if began >= change_ns]
+        ),
+        "latency_ms_p50_after_by_second": [
+            percentiles(
+                [
+                    (end - began) / 1e6
+                    for began, end in latencies
+                    if n <= (began - change_ns) / 1e9 < n + 1
+                ]
+            )["p50"]
+            for n in range(options.after)
+        ],
+    }
+
+
 def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> dict[str, Any]:
     """Measure the capacity, then offer too much, then half of the capacity."""
     peak, peak_cost_us = capacity(client, feed, options.capacity_seconds, options.concurrency)
@@ -213,7 +238,6 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
         loop.seconds[options.seconds : options.seconds + options.after],
     )
     goodput = [second.outcomes[Answer.COMMITTED] for second in during]
-    change_ns = min((began for began, _ in latencies), default=0) + options.seconds * 1_000_000_000
     return {
         "capacity_per_s": round(peak, 1),
         "offered_per_s": round(sum(s.offered for s in during) / options.seconds, 1),
@@ -223,22 +247,7 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
         "cpu_us_per_committed_at_capacity": peak_cost_us,
         "cpu_us_per_committed_under_overload": cost_us,
         "refusal_ms": percentiles([us / 1_000 for us in loop.refused_us]),
-        "latency_ms_during": percentiles(
-            [(end - began) / 1e6 for began, end in latencies if began < change_ns]
-        ),
-        "latency_ms_after": percentiles(
-            [(end - began) / 1e6 for began, end in latencies if began >= change_ns]
-        ),
-        "latency_ms_p50_after_by_second": [
-            percentiles(
-                [
-                    (end - began) / 1e6
-                    for began, end in latencies
-                    if n <= (began - change_ns) / 1e9 < n + 1
-                ]
-            )["p50"]
-            for n in range(options.after)
-        ],
+        **latency_figures(latencies, options),
         "committed_by_second": goodput,
         "committed_by_second_after": [s.outcomes[Answer.COMMITTED] for s in after],
         "offered_by_second_after": [s.offered for s in after],

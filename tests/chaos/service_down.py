@@ -235,6 +235,18 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
         stopper.cancel()
         if "stopped" in times and "went_on" not in times:
             os.kill(pid, signal.SIGCONT)
+    return figures(options, loop, tally, watcher, times)
+
+
+def figures(
+    options: argparse.Namespace,
+    loop: OpenLoop,
+    tally: Tally,
+    watcher: Watcher,
+    times: dict[str, float],
+) -> dict[str, Any]:
+    """Return when the breaker opened and closed, and what became of the orders."""
+    seconds = BEFORE_S + options.seconds + AFTER_S
     opened_s = next(
         (at_s for at_s, state in watcher.turned if state == "open" and at_s > times["stopped"]),
         None,
