@@ -7,7 +7,7 @@ from decimal import Decimal, InvalidOperation
 from pathlib import Path
 from typing import Any
 
-from raytx.loadgen.clients.arrival_file import COUNT, TIME
+from raytx.loadgen.clients.arrival_columns import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
 from raytx.loadgen.tables.table import TableFormat, plain_name
 from raytx.loadgen.workloads.online_retail_csv import COLUMNS

@@ -25,10 +25,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
 # Days since 1899-12-30, which spreadsheets use, for the years 1970 to 2099
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
 _SECOND_OFF_MAX = 0.01
-_COMPACT = re.compile(r"(19|20)\d{6}(T\d{4}(\d{2})?Z?)?", re.ASCII)
+_COMPACT = re.compile(r"((?:19|20)\d{6})(?:[T ]?(\d{4}(?:\d{2})?Z?|\d\d:\d\d.*))?", re.ASCII)
 _CLOCK = re.compile(
-    r"(.*?)[T ,]*\b(\d{1,2}):(\d{2})(?::(\d{2}(?:[.,]\d+)?))? ?"
-    r"(?:([AaPp])\.?[Mm]\.?)?(?: ?(?:Z|UTC|GMT))?",
+    r"(.*?)[T ,:]*\b(\d{1,2}):(\d{2})(?::(\d{2}(?:[.,]\d+)?))? ?"
+    r"(?:([AaPp])\.?[Mm]\.?)?(?: ?(?:Z|UTC|GMT))?(?: ([+-]\d\d):?(\d\d))?",
     re.ASCII,
 )
 
@@ -62,6 +62,7 @@ _NAMED: Final = (
     "%d %b %Y",
     "%d-%b-%Y",
     "%d-%b-%y",
+    "%d/%b/%Y",
     "%d %B %Y",
     "%b %d %Y",
     "%b %d, %Y",
@@ -180,6 +181,18 @@ def is_date(text: str) -> bool:
     return False
 
 
+def is_day(text: str) -> bool:
+    """Return whether a cell is a date without a time of day."""
+    compact = _COMPACT.fullmatch(text.strip())
+    return ":" not in text and not (compact and compact[2]) and is_date(text)
+
+
+def is_clock(text: str) -> bool:
+    """Return whether a cell is a time of day without a date."""
+    found = _CLOCK.fullmatch(text.strip())
+    return found is not None and not found[1]
+
+
 def _not_before(found: array[int], at_ns: int) -> int:
     if found and at_ns < found[-1]:
         raise ValueError("it is earlier than the time before it")
@@ -204,9 +217,9 @@ def _are_serials(found: array[int]) -> bool:
 
 def _date_ns(text: str, order: DateOrder) -> int:
     """Return a date or a time of day in ns; without an offset it is UTC."""
-    if order is DateOrder.YEAR_FIRST and ("-" in text or _COMPACT.fullmatch(text)):
+    if order is DateOrder.YEAR_FIRST and ((compact := _COMPACT.fullmatch(text)) or "-" in text):
         try:
-            moment = datetime.fromisoformat(text)
+            moment = datetime.fromisoformat("T".join(compact.groups("00")) if compact else text)
         except ValueError:
             pass
         else:
@@ -235,4 +248,6 @@ def _clock_ns(found: re.Match[str]) -> int:
         hour = hour % 12 + 12 * (half == "p")
     if hour >= 24 or minute >= 60 or second >= 61:  # noqa: PLR2004 - of a clock
         raise ValueError(f"{found[0][:40]!r} is not a time of day")
+    if found[6]:
+        hour, minute = hour - int(found[6]), minute - int(found[6][0] + found[7])
     return (hour * 3_600 + minute * 60) * NS + round(second * NS)

@@ -52,6 +52,20 @@ PER_MINUTE = {
     "days with points, of two digits": counted("%d.%m.%y %H:%M"),
     "names of months": counted("%d %b %Y %H:%M:%S"),
     "names of months, short": counted("%d-%b-%y %H:%M"),
+    "digits only": counted("%Y%m%d%H%M%S"),
+    "digits only, no seconds": counted("%Y%m%d%H%M"),
+    "a web server's dates": counted("%d/%b/%Y:%H:%M:%S +0100"),
+    "a change of the offset": counted("%d/%b/%Y:%H:%M:%S +0100").replace(
+        "23:02:00 +0100", "20:32:00 -0130"
+    ),
+    "day and time apart": counted("%Y-%m-%d,%H:%M", "date,time,requests"),
+    "day and time apart, other names": counted("%d.%m.%Y,%H:%M", "Tag,Uhrzeit,requests"),
+    "day and time apart, behind a name": counted("web,%Y%m%d,%H:%M", "host,date,time,requests"),
+    "the day before the whole time": counted("%Y-%m-%d,%Y-%m-%d %H:%M", "day,minute,requests"),
+    "a date in the title": "Exported,2024-01-31\n" + counted(),
+    "a date as the title": "2024-01-31,\n" + counted(),
+    "numbers below the title": "Orders,\nRows,5\nShops,2\n" + counted(),
+    "an empty column of events": counted("%Y-%m-%d %H:%M,", "minute,events,requests"),
     "title above": "Shop,\n,\n" + counted(),
     "details above": "Source,web\nRows,5\n" + counted(),
     "groups above the names": counted(header="When,What\nminute,requests"),
@@ -111,6 +125,13 @@ def test_a_workbook_has_the_same_arrivals(tmp_path):
         "Unnamed: 0,t\n9,1.25\n2,2.5\n7,2.5\n1,10.125\n",
         "id,time_ms\n101,1250\n102,2500\n103,2500\n104,10125\n",
         "index,when\n3,10:00:01.25\n6,10:00:02.5\n7,10:00:02.5\n11,10:00:10.125\n",
+        "request_id,arrival_time\n1,1.25\n2,2.5\n3,2.5\n4,10.125\n",
+        "OrderID,createdAt\n7,1.25\n9,2.5\n12,2.5\n13,10.125\n",
+        "X,when\n1,10:00:01.25\n2,10:00:02.5\n3,10:00:02.5\n4,10:00:10.125\n",
+        ",time,time_ms\n0,1.25,12\n1,2.5,11\n2,2.5,14\n3,10.125,9\n",
+        # The time is the index
+        ",time_ms\n1.25,12\n2.5,11\n2.5,14\n10.125,9\n",
+        ",date\n1.25,2011-03-28\n2.5,2011-03-28\n2.5,2011-03-28\n10.125,2011-03-28\n",
         ",status\n1.25,ok\n2.5,ok\n2.5,ok\n10.125,ok\n",
         "10:00:01.25\n10:00:02.5\n10:00:02.5\n10:00:10.125\n",
         '"t"\n"1.25"\n"2.5"\n"2.5"\n"10.125"\n',
@@ -161,6 +182,12 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
             None,
             None,
         ),
+        (
+            "app,when\na,10:00\nb,10:01\norders,soon\na,10:03\nb,10:04\n",
+            "row 4: 'soon'",
+            None,
+            None,
+        ),
         ("0,5\n60,7\n", "it has no header", None, None),
         (
             "size,arrived,left\n5,2011-03-28,2011-03-29\n5,2011-03-29,2011-03-29\n",
@@ -185,8 +212,8 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ('t,hits\n0,"5\n1,5\n2,5\n', "row 2: a quote mark is opened", None, None),
         ("t,hits\n0,5\n1,NA\n2,5\n", "row 3: 'NA' is not a number of arrivals", None, None),
         ("t,hits\n(s),(n)\n0,5\n1,5\n", r"row 2: '\(s\)' is not a time", None, None),
-        ("t,hits\n0,\n1,\n", "row 2: '' is not a number of arrivals", None, None),
-        ("t,hits\n0,NA\n1,NA\n", "row 2: 'NA' is not a number of arrivals", None, None),
+        ("t,count\n0,\n1,\n", "row 2: '' is not a number of arrivals", None, None),
+        ("t,requests\n0,NA\n1,NA\n", "row 2: 'NA' is not a number of arrivals", None, None),
         ("t,hits\n", "no rows below its header", None, None),
         ("t\n0\n90000\n", "it spans 90,000 s.*--duration", {}, 90_000),
         ("t,hits\n0,9000\n0.001,9000\n", "it has 9,000,000 arrivals a second.*--rate", {}, None),
@@ -246,10 +273,69 @@ def test_the_first_column_is_the_time_as_ever_if_it_can_be_and_that_is_told(tmp_
     ]
 
 
-@pytest.mark.parametrize("header", ["order_no,timestamp", "size,time_ms", ",elapsed", "id,elapsed"])
+@pytest.mark.parametrize(
+    "header",
+    [
+        "order,timestamp",
+        "size,time_ms",
+        ",elapsed",
+        "id,elapsed",
+        "user,arrival_time",
+        "Kunde,Zeit",
+    ],
+)
 def test_another_column_that_may_be_the_time_is_named(tmp_path, header):
     found = read_arrivals(save(tmp_path, f"{header}\n3,0.5\n7,1.5\n"))
     assert f"--column time={header.partition(',')[2]}" in found.notes[0]
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "date,time\n2011-03-28,23:59\n2011-03-29,00:01\n",
+        "time,date\n11:59 PM,03/28/2011\n12:01 AM,03/29/2011\n",
+    ],
+)
+def test_day_and_time_in_two_columns_are_one_time(tmp_path, content):
+    found = read_arrivals(save(tmp_path, content))
+    assert (seconds(found), list(found.notes)) == ([0.0, 120.0], [])
+
+
+def test_a_workbook_may_have_day_and_time_apart(tmp_path):
+    days = [datetime.fromisoformat(day) for day in ("2011-03-28", "2011-03-29")]
+    rows = [["date", "time"], [days[0], "23:59"], [days[1], "00:01"]]
+    assert seconds(read_arrivals(write_workbook(tmp_path / "a.xlsx", Log=rows))) == [0.0, 120.0]
+
+
+def test_a_duration_beside_each_day_is_no_time_of_day(tmp_path):
+    path = save(tmp_path, "date,stay,visits\n2011-03-28,00:03:10,5\n2011-03-29,00:04:00,7\n")
+    assert list(read_arrivals(path, duration_s=9.0).starts_ns) == [0, 86_400 * NS]
+
+
+@pytest.mark.parametrize(
+    ("content", "note"),
+    [
+        (
+            "date,hour,hits\n2011-03-28,22,5\n2011-03-28,23,5\n2011-03-29,0,5\n",
+            "same time in 'date'",
+        ),
+        ("date,hour\n2011-03-28,22\n2011-03-28,23\n2011-03-29,0\n", "same time in 'date'"),
+        ("hour,minute,hits\n1,0,5\n1,30,5\n2,0,5\n", "same time in 'hour'"),
+        ("minute,hits\n0,5\n1,5\n", "'minute' is read as seconds"),
+        ("left,came\n10:00:05,10:00:01\n10:00:06,10:00:03\n", "--column time=came"),
+        (",time_ms\n0,120\n60,130\n", "not from the index"),
+        (",requests,time_ms\n0,5,120\n60,7,130\n", "--column time=time_ms"),
+        ("time,events\n0,\n1,\n", "one arrival, since 'events' has no numbers"),
+        ("time,hits\n0,NA\n1,NA\n", "one arrival, since 'hits' has no numbers"),
+    ],
+)
+def test_no_guess_is_silent(tmp_path, content, note):
+    assert note in " ".join(read_arrivals(save(tmp_path, content), duration_s=9.0).notes)
+
+
+def test_a_time_column_that_was_chosen_is_no_guess(tmp_path):
+    path = save(tmp_path, "a,b\n0.5,1.5\n1.5,3.5\n")
+    assert not read_arrivals(path, form=TableFormat(columns={"time": "a"})).notes
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
