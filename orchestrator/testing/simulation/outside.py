@@ -111,6 +111,8 @@ class Outside:
         for service, books in self.books.items():
             for name, hold in books.holds.items():
                 decision = decisions[hold.transaction].decision
+                if hold.state is HoldState.IGNORED and decision is not Decision.COMMIT:
+                    continue
                 due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
                 effect = Effect(service, hold.transaction, hold.step)
                 if hold.state is not due and effect not in self._by_hand:

@@ -15,6 +15,7 @@ from enum import StrEnum, auto
 class HoldState(StrEnum):
     """What has become of a hold."""
 
+    IGNORED = "ignored as a repeat of another request's idempotency key"
     HELD = auto()
     CAPTURED = auto()
     RELEASED = auto()
@@ -22,11 +23,11 @@ class HoldState(StrEnum):
 
 @dataclass(slots=True)
 class Hold:
-    """Something that a provider has held, and the step whose handler asked for it."""
+    """Something that a provider was to hold, and the step whose handler asked for it."""
 
     transaction: str
     step: str
-    state: HoldState = HoldState.HELD
+    state: HoldState
 
 
 class ProviderBooks:
@@ -45,8 +46,9 @@ class ProviderBooks:
 
     def hold(self, name: str, idempotency_key: str = "") -> None:
         """Record an authorization or reservation; a name is held only once."""
-        if self._admit(idempotency_key):
-            self.holds.setdefault(name, Hold(*self._step))
+        hold = self.holds.setdefault(name, Hold(*self._step, HoldState.IGNORED))
+        if self._admit(idempotency_key) and hold.state is HoldState.IGNORED:
+            self.holds[name] = Hold(*self._step, HoldState.HELD)
 
     def capture(self, name: str, idempotency_key: str = "") -> None:
         """Make final what is held under this name, if anything is."""
@@ -56,8 +58,9 @@ class ProviderBooks:
 
     def release(self, name: str, idempotency_key: str = "") -> None:
         """Undo what is held or captured under this name, if anything is."""
-        if self._admit(idempotency_key) and name in self.holds:
-            self.holds[name].state = HoldState.RELEASED
+        hold = self.holds.get(name)
+        if self._admit(idempotency_key) and hold and hold.state is not HoldState.IGNORED:
+            hold.state = HoldState.RELEASED
 
     @contextmanager
     def opened_for(self, transaction: str, step: str) -> Iterator[None]:
@@ -78,7 +81,7 @@ class ProviderBooks:
 def provider_books() -> ProviderBooks:
     """Return the books for the request that a stand-in is answering.
 
-    Outside a simulated run they are new ones, which nobody checks.
+    Outside a simulated run, and in an `ask_x`, they are new ones, which nobody checks.
     """
     return _opened.get(None) or ProviderBooks()
 

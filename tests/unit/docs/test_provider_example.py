@@ -21,6 +21,7 @@ MISTAKES = {
     "capture for a void": (VOID, f"{CAPTURE} if result else {VOID}"),
     "no capture": (CAPTURE, "pass"),
     "void for a capture": (CAPTURE, VOID),
+    "one key for all orders": ("idempotency_key=call.request_key\n", 'idempotency_key="charge"\n'),
     "one key for all requests": ("call.request_key", "call.key"),
 }
 
