@@ -210,7 +210,7 @@ def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:
 def _ambiguity(key: str) -> str:
     """Say what to change in a key that looks like another one; "" for most keys."""
     if any(one.isspace() or unicodedata.category(one) == "Cf" for one in (key[0], key[-1])):
-        return f"remove the invisible characters at the ends of {key!a}"
+        return f"remove the spaces or invisible characters at the ends of {key!r}"
     if not unicodedata.is_normalized("NFC", key):
         normalized = unicodedata.normalize("NFC", key)
         return f"{key!a} is not in Unicode's normal form NFC: write {normalized!r}"
