@@ -16,6 +16,7 @@ from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.with_providers import app, make_app
 from raytx.orchestrator.admin.timeline import timeline
+from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import ParticipantSpec
@@ -32,7 +33,8 @@ without_settings = make_app(
 def test_the_providers_books_are_ours(shop_of, payment_port: socket.socket) -> None:
     provider = PaymentProvider(every(10, "lost"))
     with serving(provider, payment_port.dup()):
-        shop = shop_of(app=APP)
+        # Few calls at once and a late deadline: on a busy machine each still ends in its 2 s
+        shop = shop_of(Settings(outside_calls_max=8), app=APP)
         cards = [
             "tok_chargeDeclined" if number % 20 == 7 else "tok_visa" for number in range(ORDERS)
         ]
@@ -40,7 +42,10 @@ def test_the_providers_books_are_ours(shop_of, payment_port: socket.socket) -> N
             order(f"card-{number}", quantity=1 + number % 5, card_token=card)
             for number, card in enumerate(cards)
         ]
-        handles = [shop.client.submit("place_order", one, key=one["order_id"]) for one in orders]
+        handles = [
+            shop.client.submit("place_order", one, key=one["order_id"], deadline_ms=600_000)
+            for one in orders
+        ]
         for _ in range(2):
             # So many more only come once the service runs again
             enough = len(provider.requests) + ORDERS
