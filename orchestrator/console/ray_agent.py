@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -46,9 +47,9 @@ def main(data: str, descriptor: int) -> None:
     try:
         client = Client(attach(data))
     except RaytxError as error:
-        channel.send({"kind": "failed", **_plain(error)})
+        _send(channel, {"kind": "failed", **_plain(error)})
         sys.exit(1)
-    channel.send({"kind": "attached", "run": client.deployment.run})
+    _send(channel, {"kind": "attached", "run": client.deployment.run})
     threading.Thread(target=_sample, args=(client.deployment, channel), daemon=True).start()
     with ThreadPoolExecutor(_CONCURRENT_ACTIONS) as pool:
         for message in channel:
@@ -87,14 +88,14 @@ def _answer(client: Client, channel: Channel, message: dict[str, Any]) -> None:
     try:
         value = run_action(client, message["action"], message["arguments"])
     except RaytxError as error:
-        channel.send({**answer, "error": _plain(error)})
+        _send(channel, {**answer, "error": _plain(error)})
     except Exception as error:
         # A bug; without an answer the console would wait until its timeout
         text = f"{type(error).__name__}: {error}"
-        channel.send({**answer, "error": {"code": "", "message": text, "definite": False}})
+        _send(channel, {**answer, "error": {"code": "", "message": text, "definite": False}})
         raise
     else:
-        channel.send({**answer, "value": value})
+        _send(channel, {**answer, "value": value})
 
 
 def _sample(deployment: Deployment, channel: Channel) -> None:
@@ -103,8 +104,16 @@ def _sample(deployment: Deployment, channel: Channel) -> None:
     while True:
         began_s = time.monotonic()
         statuses = deployment.statuses(STATUS_S_MAX)
-        channel.send({"kind": "sample", "at_ms": time.time_ns() // 1_000_000, "statuses": statuses})
+        _send(
+            channel, {"kind": "sample", "at_ms": time.time_ns() // 1_000_000, "statuses": statuses}
+        )
         pause.wait(max(SAMPLE_S - (time.monotonic() - began_s), 0.0))
+
+
+def _send(channel: Channel, message: dict[str, Any]) -> None:
+    # The console has ended, which `main` notices when it reads
+    with suppress(OSError):
+        channel.send(message)
 
 
 def _plain(error: RaytxError) -> dict[str, Any]:
