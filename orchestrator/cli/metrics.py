@@ -11,7 +11,7 @@ from rich.text import Text
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import print_result, report_errors
 from raytx.orchestrator.telemetry.metric_names import METRICS
-from raytx.orchestrator.telemetry.prometheus import has_samples, to_text
+from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
 
 if TYPE_CHECKING:
     from raytx.orchestrator.deploy.attachment import Deployment
@@ -88,7 +88,7 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
 
 def _prometheus_text(deployment: "Deployment") -> str:
     """Return what Ray's agents have, or else the actors' own metrics."""
-    scraped = deployment.scrape()
+    scraped = of_deployment(deployment.scrape(), deployment.namespace)
     if has_samples(scraped):
         return scraped
     return f"{FALLBACK}\n{scraped}{to_text(deployment.statuses(), deployment.namespace)}"

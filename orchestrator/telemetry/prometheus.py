@@ -35,6 +35,7 @@ _AGENTS_AT_ONCE = 64
 # Without the proxy of HTTP_PROXY, which may not reach the agents.
 _WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _COMMENT = re.compile(r"^# (HELP|TYPE) ")
+_NAME = re.compile(r"\w+")
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
@@ -48,6 +49,21 @@ def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) 
     """
     with ThreadPoolExecutor(_AGENTS_AT_ONCE) as pool:
         return "".join(pool.map(lambda agent: _scrape_agent(agent, headers, timeout_s), agents))
+
+
+def of_deployment(scraped: str, namespace: str) -> str:
+    """Keep one deployment's samples of a scrape, and those of one metric together."""
+    label = f'{DEPLOYMENT}="{deployment_label(namespace)}"'
+    silent: list[str] = []
+    families: dict[str, dict[str, None]] = {}
+    for line in scraped.splitlines(keepends=True):
+        name = _NAME.match(_COMMENT.sub("", line))
+        if name is None:
+            silent.append(line)
+        elif line.startswith("#") or label in line:
+            # Every agent repeats the comments, which Prometheus' format allows only once
+            families.setdefault(name[0], {})[line] = None
+    return "".join([*silent, *filter(has_samples, map("".join, families.values()))])
 
 
 def has_samples(text: str) -> bool:

@@ -20,6 +20,7 @@ from raytx.orchestrator.telemetry.prometheus import (
     TARGETS,
     agents_of,
     has_samples,
+    of_deployment,
     own_lines,
     scrape,
     to_text,
@@ -99,6 +100,15 @@ def test_an_agent_that_ends_in_the_middle_of_its_answer_is_named() -> None:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nray_raytx_open 3")
     assert scraped.result().startswith(f"# no answer from {address}: ")
+
+
+def test_agents_of_a_shared_cluster_give_one_text_of_one_deployment() -> None:
+    first = status_of_a_shard()
+    second = first | {"name": "shard-1"}
+    theirs, silent = to_text([first], "raytx-0badcafe-1"), "# no answer from a node\n"
+    scraped = theirs + to_text([first], NAMESPACE) + silent + to_text([second], NAMESPACE)
+    assert of_deployment(scraped, NAMESPACE) == silent + to_text([first, second], NAMESPACE)
+    assert of_deployment(theirs, NAMESPACE) == ""
 
 
 def test_the_table_shows_values_and_quantiles() -> None:
