@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -79,12 +79,9 @@ class _Column:
 
     @cached_property
     def never_falls(self) -> bool:
+        if self.is_dated:
+            return _are_in_order(self.cells)
         try:
-            if self.is_dated:
-                times = Times(self._numbers)
-                for cell in self.cells:
-                    times.add(cell)
-                return True
             self._numbers.learn(self.cells, whole=False)
             return all(a <= b for a, b in pairwise(map(self._numbers.read, self.cells)))
         except AmbiguousError:
@@ -183,8 +180,19 @@ def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
     rows = list(zip(day.cells, other.cells, strict=True))
     if not is_clock(other.cells[0]):
         return [other] if all(whole.startswith(begin) for begin, whole in rows) else []
-    # Beside one row for each day it may be a duration
-    return [day, other] if other.is_named_time or day.repeats else []
+    # It may be a duration, unless it rises within each day
+    rises = day.repeats and _are_in_order(map(" ".join, rows))
+    return [day, other] if other.is_named_time or rises else []
+
+
+def _are_in_order(dates: Iterable[str]) -> bool:
+    times = Times(Numbers())
+    try:
+        for text in dates:
+            times.add(text)
+    except (ValueError, OverflowError):
+        return False
+    return True
 
 
 def _count_column(columns: Sequence[_Column]) -> _Column | None:

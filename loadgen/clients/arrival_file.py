@@ -89,7 +89,7 @@ def _read(layout: _Layout, form: TableFormat) -> Recorded:
         if row.line > line and not is_empty(row):
             try:
                 _check_width(row, layout.width, max(*time, count))
-                times.add(" ".join([row.cells[at] for at in time]))
+                times.add(_time(row, time))
                 counts.append(_count(numbers, row.cells[count]) if count >= 0 else 1)
             except (ValueError, OverflowError) as error:
                 raise TableError(f"row {row.line}: {error}") from None
@@ -105,6 +105,13 @@ def _check_width(row: Row, width: int, last: int) -> None:
         raise ValueError(row.problem)
     if len(row.cells) <= last or not has_width([*row.cells, *[""] * width], width):
         raise ValueError(f"it has {len(row.cells)} cells, the header has {width}")
+
+
+def _time(row: Row, positions: Sequence[int]) -> str:
+    parts = [row.cells[at].strip() for at in positions]
+    if not all(parts):
+        raise ValueError("'' is not a time: fill the cell, or remove the row")
+    return " ".join(parts)
 
 
 def _count(numbers: Numbers, text: str) -> int:

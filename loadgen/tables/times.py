@@ -172,6 +172,7 @@ class Times:
         return at_ns
 
 
+@lru_cache(4_096)
 def is_date(text: str) -> bool:
     """Return whether a cell is a date or a time of day, in any order."""
     for order in DateOrder:

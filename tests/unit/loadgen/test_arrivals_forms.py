@@ -188,6 +188,7 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
             None,
             None,
         ),
+        ("date,time\n2011-03-28,23:59\n2011-03-29,\n", "row 3: '' is not a time", None, None),
         ("0,5\n60,7\n", "it has no header", None, None),
         (
             "size,arrived,left\n5,2011-03-28,2011-03-29\n5,2011-03-29,2011-03-29\n",
@@ -322,6 +323,7 @@ def test_a_duration_beside_each_day_is_no_time_of_day(tmp_path):
         ("date,hour\n2011-03-28,22\n2011-03-28,23\n2011-03-29,0\n", "same time in 'date'"),
         ("hour,minute,hits\n1,0,5\n1,30,5\n2,0,5\n", "same time in 'hour'"),
         ("minute,hits\n0,5\n1,5\n", "'minute' is read as seconds"),
+        ("date,stay\n2011-03-28,0:05\n2011-03-28,0:02\n2011-03-29,0:03\n", "same time in 'date'"),
         ("left,came\n10:00:05,10:00:01\n10:00:06,10:00:03\n", "--column time=came"),
         (",time_ms\n0,120\n60,130\n", "not from the index"),
         (",requests,time_ms\n0,5,120\n60,7,130\n", "--column time=time_ms"),
