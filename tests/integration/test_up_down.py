@@ -121,6 +121,14 @@ def gone(processes, within_s=10.0):
     return [process for process in processes if is_alive(process)] == []
 
 
+def read_proc(process, name):
+    """Empty if it has ended since it was listed, as one does that asks for a forked worker."""
+    try:
+        return Path(f"/proc/{process.pid}/{name}").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return b""
+
+
 def test_up_status_submit_cancel(raytx):
     told = raytx.up()
     assert (told["data"], told["app"], told["shards"]) == (
@@ -169,9 +177,7 @@ def test_the_head_is_private_on_loopback_and_deaf_to_its_surroundings(record):
         stat.S_IMODE(path.stat().st_mode)
         for path in (head, session, session / "sockets", session / "logs")
     } == {0o700}
-    processes = [
-        Path(f"/proc/{found.pid}/environ").read_bytes() for found in processes_of_head(head)
-    ]
+    processes = [one for found in processes_of_head(head) if (one := read_proc(found, "environ"))]
     assert len(processes) > 3
     assert not any(b"RAY_REDIS_ADDRESS" in one or b"their.hook" in one for one in processes)
 
@@ -181,7 +187,7 @@ def idle_workers(record):
     return {
         found.pid
         for found in processes_of_head(Path(record.temp_dir))
-        if Path(f"/proc/{found.pid}/cmdline").read_bytes().startswith(b"ray::IDLE")
+        if read_proc(found, "cmdline").startswith(b"ray::IDLE")
     }
 
 
@@ -206,9 +212,7 @@ def test_an_actor_that_dies_is_restarted_in_a_process_that_waits_for_it(raytx, r
 
 
 def test_a_head_that_loses_a_server_is_started_anew(raytx, record, occurred):
-    raylet = next(
-        p for p in record.processes if Path(f"/proc/{p.pid}/comm").read_text().strip() == "raylet"
-    )
+    raylet = next(p for p in record.processes if read_proc(p, "comm").strip() == b"raylet")
     os.kill(raylet.pid, signal.SIGKILL)
     end_s = time.monotonic() + UP_S_MAX
     while raytx.directory.record().run == record.run and time.monotonic() < end_s:

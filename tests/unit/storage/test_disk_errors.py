@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import sqlite3
 import subprocess
+import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -24,7 +25,6 @@ from unit.storage.small_disk import fill, mount
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from raytx.orchestrator.storage.sqlite.disk import Lock
 
@@ -93,33 +93,10 @@ def test_an_error_that_may_pass_is_no_refusal(path: Path, error: int) -> None:
 
 def test_without_a_file_descriptor_nothing_is_opened(path: Path, occurred) -> None:
     before = contents(path)
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    taken = []
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(256, hard), hard))
-    try:
-        while True:
-            try:
-                taken.append(os.open(os.devnull, os.O_RDONLY))
-            except OSError:
-                break
-        # One of them is missing for the lock, the mark, the database or its write-ahead log.
-        for left in range(8):
-            if left:
-                os.close(taken.pop())
-            try:
-                OwnedDatabase(path, "shop", "run").close()
-                break
-            except DefiniteError as error:
-                assert "nothing is lost" in error.message
-            except OSError as error:
-                assert error.errno == errno.EMFILE
-        else:
-            pytest.fail("eight more file descriptors were not enough")
-        assert left > 2
-    finally:
-        for fd in taken:
-            os.close(fd)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    # In a process of its own: in this one, Ray's threads need descriptors and take the free ones
+    program = Path(__file__).with_name("few_descriptors.py")
+    needed = subprocess.check_output([sys.executable, program, path], timeout=60)
+    assert 2 < int(needed) < 8
     assert contents(path).keys() == before.keys()
     OwnedDatabase(path, "shop", "run").close()
     occurred("59")
