@@ -14,7 +14,7 @@ from raytx.loadgen.tables.file import TableError
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers, is_number
 from raytx.loadgen.tables.rows import Row
 from raytx.loadgen.tables.table import Table, TableFormat, counts_up, is_missing, plain_name
-from raytx.loadgen.tables.times import Times, TimeUnit, is_clock, is_date, is_day
+from raytx.loadgen.tables.times import Times, TimeUnit, day_of, is_clock, is_date, is_day
 
 TIME, COUNT = "time", "count"
 # Names of a column that counts the arrivals until the next row; the first ones even if it is empty
@@ -177,7 +177,7 @@ def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
     if not days or not finer:
         return []
     (day,), (other,) = days, finer
-    rows = list(zip(day.cells, other.cells, strict=True))
+    rows = list(zip(map(day_of, day.cells), other.cells, strict=True))
     if not is_clock(other.cells[0]):
         return [other] if all(whole.startswith(begin) for begin, whole in rows) else []
     # It may be a duration, unless it rises within each day

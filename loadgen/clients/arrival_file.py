@@ -21,7 +21,7 @@ from raytx.loadgen.tables.table import (
     open_tables,
     plain_name,
 )
-from raytx.loadgen.tables.times import Times, is_date, is_day
+from raytx.loadgen.tables.times import Times, day_of, is_date, is_day
 
 _HEADER_ROWS_MAX = 50
 
@@ -111,7 +111,7 @@ def _time(row: Row, positions: Sequence[int]) -> str:
     parts = [row.cells[at].strip() for at in positions]
     if not all(parts):
         raise ValueError("'' is not a time: fill the cell, or remove the row")
-    return " ".join(parts)
+    return " ".join([*map(day_of, parts[:-1]), parts[-1]])
 
 
 def _count(numbers: Numbers, text: str) -> int:

@@ -26,6 +26,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
 _SECOND_OFF_MAX = 0.01
 _COMPACT = re.compile(r"((?:19|20)\d{6})(?:[T ]?(\d{4}(?:\d{2})?Z?|\d\d:\d\d.*))?", re.ASCII)
+_MIDNIGHT = re.compile(r"[T ](?:0?0:00(?::00(?:\.0+)?)?Z?|12:00(?::00)? ?AM)$", re.ASCII)
 _CLOCK = re.compile(
     r"(.*?)[T ,:]*\b(\d{1,2}):(\d{2})(?::(\d{2}(?:[.,]\d+)?))? ?"
     r"(?:([AaPp])\.?[Mm]\.?)?(?: ?(?:Z|UTC|GMT))?(?: ([+-]\d\d):?(\d\d))?",
@@ -183,9 +184,15 @@ def is_date(text: str) -> bool:
 
 
 def is_day(text: str) -> bool:
-    """Return whether a cell is a date without a time of day."""
-    compact = _COMPACT.fullmatch(text.strip())
+    """Return whether a cell is a date without a time of day, or with midnight."""
+    text = day_of(text)
+    compact = _COMPACT.fullmatch(text)
     return ":" not in text and not (compact and compact[2]) and is_date(text)
+
+
+def day_of(text: str) -> str:
+    """Return a day without the midnight that databases write behind it."""
+    return _MIDNIGHT.sub("", text.strip())
 
 
 def is_clock(text: str) -> bool:

@@ -294,6 +294,10 @@ def test_another_column_that_may_be_the_time_is_named(tmp_path, header):
     "content",
     [
         "date,time\n2011-03-28,23:59\n2011-03-29,00:01\n",
+        # Days as databases export them
+        "date,time\n2011-03-28 00:00:00.000,23:59\n2011-03-29 00:00:00.000,00:01\n",
+        "date,time\n3/28/2011 0:00,23:59\n3/29/2011 0:00,0:01\n",
+        "date,time\n3/28/2011 12:00:00 AM,23:59\n3/29/2011 12:00:00 AM,0:01\n",
         "time,date\n11:59 PM,03/28/2011\n12:01 AM,03/29/2011\n",
     ],
 )
