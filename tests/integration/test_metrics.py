@@ -51,12 +51,11 @@ def test_prometheus_is_told_of_which_deployment_they_are(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
     end_s, told = time.monotonic() + 60, set()
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:
-        # Ray's workers export every 10 s
+        # Ray's workers export every 10 s, and Ray 2.52 starts a head before its agent listens
         time.sleep(0.2)
         # The agent of the shared head also holds the metrics of earlier tests' actors. It goes on
         # with a scrape that is given up, so short attempts would only slow each other down
         scraped = shop.deployment.scrape(max(end_s - time.monotonic(), 0.1))
-        assert "# no answer" not in scraped
         lines = [line for line in scraped.splitlines() if line.startswith("ray_raytx_serving{")]
         told = {
             name
@@ -64,5 +63,6 @@ def test_prometheus_is_told_of_which_deployment_they_are(shop: Shop) -> None:
             if any(f'actor="{name}"' in line and label in line for line in lines)
         }
     # Ray's agent goes on without metrics where it cannot listen, and only its log says so
-    agent_log = (_Connection.head.temp_dir / "session_latest/logs/dashboard_agent.log").read_text()
-    assert told == set(shop.deployment.actor_names), agent_log
+    agent_log = _Connection.head.temp_dir / "session_latest/logs/dashboard_agent.log"
+    assert told == set(shop.deployment.actor_names), f"{scraped[:200]}\n{agent_log.read_text()}"
+    assert "# no answer" not in scraped
