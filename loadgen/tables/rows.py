@@ -40,6 +40,7 @@ def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator
             # The lines after an unclosed quote are rows of their own
             left.put_back(taken[1:])
             del taken[1:]
+            row = _with_escaped_quotes(line, separator, number) or row
         yield row
         number += len(taken)
 
@@ -77,6 +78,15 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
     if any(_is_row(line, cells, separator) for line in taken[1:]):
         return taken, Row(number, [], OPEN_QUOTE)
     return taken, Row(number, cells)
+
+
+def _with_escaped_quotes(line: str, separator: str, number: int) -> Row | None:
+    """Return the row of a line that has a backslash before quote marks within its cells.
+
+    R's write.table, MySQL and Spark write them so.
+    """
+    _, row = _quoted(line.replace('\\"', '""'), _Lines(()), separator, number)
+    return None if row.problem else row
 
 
 def _is_row(line: str, cells: list[str], separator: str) -> bool:

@@ -9,6 +9,7 @@ import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final
@@ -22,7 +23,8 @@ from raytx.loadgen.tables.times import DateOrder, TimeUnit
 HEAD_LINES: Final = 1_000
 SEPARATORS: Final = {",": "comma", ";": "semicolon", "\t": "tab", "|": "pipe"}
 _MISSING: Final = frozenset(
-    {"", "na", "n/a", "#n/a", "nan", "null", "none", "nil", "<na>", "nat", "\\n", "(null)"}
+    {"", "na", "n/a", "#n/a", "nan", "none", "nil", "<na>", "nat"}
+    | {"null", "\\n", "(null)", "[null]", "<null>"}
 )
 
 
@@ -94,6 +96,7 @@ def is_missing(cell: str) -> bool:
     return cell.strip().lower() in _MISSING
 
 
+@lru_cache(256)
 def plain_name(name: str) -> str:
     """Return a column's name without letter case, spaces and punctuation, which files vary."""
     return "".join(mark for mark in name.casefold() if mark.isalnum())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bz2
 import gzip
+import lzma
 from datetime import datetime, timedelta
 
 import pytest
@@ -41,10 +42,27 @@ def seconds(schedule):
 PER_MINUTE = {
     "byte-order mark": counted().encode("utf-8-sig"),
     "UTF-16, tabs": counted(separator="\t").encode("utf-16"),
+    "UTF-16, big-endian, no mark": counted().encode("utf-16-be"),
+    "UTF-32": counted().encode("utf-32"),
+    "a code page in title and names": (
+        "Übersicht;\n" + counted(header="Période,requests", separator=";")
+    ).encode("cp1252"),
+    "old Mac's line ends": counted().replace("\n", "\r"),
+    "line ends that Windows has doubled": counted().replace("\n", "\r\r\n"),
+    "names in capitals": counted(header="MINUTE,REQUESTS"),
+    "a space behind each comma": counted(separator=", "),
+    "all in quotes": counted(
+        '"%Y-%m-%d %H:%M"', '"minute","requests"', counts=[f'"{count}"' for count in COUNTS]
+    ),
     "semicolons": counted(separator=";"),
     "pipes": counted(separator="|"),
     "T between date and time, and a zone": counted("%Y-%m-%dT%H:%M:00Z"),
     "an offset": counted("%Y-%m-%d %H:%M+02:00"),
+    "PostgreSQL's times": counted("%Y-%m-%d %H:%M:%S+00"),
+    "SQL Server's times": counted("%Y-%m-%d %H:%M:%S.0000000 +01:00"),
+    "BigQuery's times": counted("%Y-%m-%d %H:%M:%S UTC"),
+    "a comma before the milliseconds": counted("%Y-%m-%d %H:%M:%S,000", separator=";"),
+    "HTTP's dates": counted('"%a, %d %b %Y %H:%M:%S GMT"'),
     "year, month, day with slashes": counted("%Y/%m/%d %H:%M"),
     "compact dates": counted("%Y%m%dT%H%M"),
     "day first": counted("%d/%m/%Y %H:%M"),
@@ -88,10 +106,15 @@ PER_MINUTE = {
         counts=["1.200" if count == 1_200 else count for count in COUNTS], separator=";"
     ),
     "whole numbers with a point": counted(counts=[f"{count}.0" for count in COUNTS]),
+    "whole numbers with a comma": counted(
+        counts=[f"{count},00" for count in COUNTS], separator=";"
+    ),
+    "missing values in another column": counted("%Y-%m-%d %H:%M,<NA>", "minute,p99,requests"),
     "empty rows": counted().replace("\n", "\n,\n") + ",\n \n",
     "a separator at each row's end": counted().replace("\n", ",\n"),
     "gzip": gzip.compress(counted().encode()),
     "bzip2": bz2.compress(counted().encode()),
+    "xz": lzma.compress(counted().encode()),
     "Excel's own separator line": "sep=;\r\n" + counted(separator=";").replace("\n", "\r\n"),
 }
 

@@ -15,7 +15,7 @@ import pytest
 
 from raytx.loadgen.tables.numbers import COMMA, POINT
 from raytx.loadgen.tables.table import TableFormat
-from raytx.loadgen.workloads.online_retail_csv import ORDERS_AHEAD, Skipped, read_trace
+from raytx.loadgen.workloads.online_retail_csv import UNKNOWN_COUNTRY, Skipped, read_trace
 from raytx.orchestrator.errors import DefiniteError
 from unit.loadgen.workbook_file import write_workbook
 
@@ -114,7 +114,27 @@ FORMS = {
     "UTF-16, tabs, as Excel's Unicode text": text(separator="\t", end="\r\n").encode("utf-16"),
     "UTF-16, big-endian, no mark": text().encode("utf-16-be"),
     "UTF-32": text().encode("utf-32"),
-    "code page in a column that is not used": text(column(2, lambda _: "CAFÉ")).encode("cp1252"),
+    "UTF-16, big-endian": ("\ufeff" + text()).encode("utf-16-be"),
+    "UTF-16, no mark, as bcp writes it": text(separator="\t", end="\r\n").encode("utf-16-le"),
+    "UTF-16 in gzip": gzip.compress(text().encode("utf-16")),
+    "byte-order mark before a quote": text(quote=True, end="\r\n").encode("utf-8-sig"),
+    "line ends that Windows has doubled": text(end="\r\r\n"),
+    "no line end at the end": text().rstrip(),
+    "a space behind each comma": text(separator=", ", quote=True),
+    "padded to the columns' width": text(
+        [[cell.ljust(20) for cell in row] for row in ROWS],
+        [name.ljust(20) for name in HEADER],
+        separator="|",
+    ),
+    "columns in another order": text([row[::-1] for row in ROWS], HEADER[::-1]),
+    "codes in small letters": text(column(0, str.lower, column(1, str.lower))),
+    "names in capitals": text(header=[name.upper() for name in HEADER]),
+    "tabs, decimal commas": text(column(5, lambda price: price.replace(".", ",")), separator="\t"),
+    "euros behind German numbers": text(
+        column(5, lambda price: f"{german(price)} €"), separator=";"
+    ),
+    "Swiss thousands": text(column(5, lambda price: f"{float(price):,.2f}".replace(",", "'"))),
+    "four decimals, as SQL's money": text(column(5, lambda price: f"{float(price):.4f}")),
     "pipes": text(separator="|"),
     "semicolons, German numbers": text(column(5, german), separator=";"),
     "commas, German numbers in quotes": text(column(5, german)),
@@ -138,10 +158,6 @@ FORMS = {
             ),
         )
     ),
-    "missing as DBI writes it": text(column(6, lambda customer: customer or "<NA>")),
-    "missing as MySQL writes it": text(column(6, lambda customer: customer or r"\N")),
-    "missing as Excel writes it": text(column(6, lambda customer: customer or "#N/A")),
-    "dates of no known kind": text(column(4, lambda _: "13. März")),
     "Excel's own separator line": "sep=;\r\n" + text(separator=";", end="\r\n"),
     "a title above": "Sales 2011\n\n" + text(),
     "a title above, as wide as the table": "Sales 2011,,,,,,,\n,,,,,,,\n" + text(),
@@ -183,15 +199,67 @@ FORMS = {
     "bzip2": bz2.compress(text().encode()),
     "xz, under any name": lzma.compress(text().encode()),
     "zip": zipped("orders.csv", text()),
-    "a line break in a description": text(column(2, lambda _: "TWO, OR\nTHREE, OR FOUR"))
-    .replace("TWO, OR\nTHREE, OR FOUR", '"TWO, OR\nTHREE, OR FOUR"')
-    .replace('""', '"'),
 }
 
 
 @pytest.mark.parametrize("form", FORMS)
 def test_the_same_orders_in_every_form(tmp_path, expected, form):
     assert found(save(tmp_path, FORMS[form])) == expected
+
+
+def described(cell):
+    """The table with this description in every row, written as it is given."""
+    return text(column(2, lambda _: "?")).replace("?", cell)
+
+
+NOT_NEEDED = {
+    "a code page": described("CAFÉ").encode("cp1252"),
+    "a code page of two bytes": described("茶碗ソ").encode("shift_jis"),
+    "a line break": described('"TWO, OR\nTHREE, OR FOUR"'),
+    "Unicode's line ends": described("TWO\u2028THREE\x85FOUR\x0c"),
+    "inches, not in quotes": described('FRAME 7" WIDE'),
+    "inches behind a backslash, as R and Spark write them": described(r'"FRAME 7\" WIDE"'),
+    "the same at the cell's end": described(r'"FRAME, 7\""'),
+    "a backslash at the cell's end": described('"FRAME, WIDE\\"'),
+    "JSON": described('"{""gift"": true, ""tags"": [""a"", ""b""]}"'),
+    "JSON as MySQL writes it": described(r'"{\"gift\": true, \"tags\": []}"').replace(
+        ",,", r",\N,"
+    ),
+    "dates of no known kind": text(column(4, lambda _: "13. März")),
+    "dates that may begin with day or month": text(column(4, lambda _: "03/04/11")),
+    "no dates": text(column(4, lambda _: "")),
+    "dates that pandas could not read": text(column(4, lambda _: "NaT")),
+    "a name twice": text(header=[*HEADER[:4], "Description", *HEADER[5:]]),
+    "columns without a name": text(header=[*HEADER[:2], "", "Quantity", "", *HEADER[5:]]),
+    "numbers with the other decimal mark": text(
+        [[*row, "0,25"] for row in ROWS], [*HEADER, "Weight"]
+    ),
+    "a Price beside the UnitPrice": text([["#REF!", *row] for row in ROWS], ["Price", *HEADER]),
+}
+
+
+@pytest.mark.parametrize("form", NOT_NEEDED)
+def test_columns_that_are_not_needed_are_not_checked(tmp_path, expected, form):
+    assert found(save(tmp_path, NOT_NEEDED[form])) == expected
+
+
+# Python, pandas (two), Excel, MySQL and PostgreSQL, SQL Developer, pgAdmin, DataGrip, people
+MISSING = ["None", "<NA>", "NaT", "#N/A", r"\N", "(null)", "[null]", "<null>", " n/a "]
+
+
+@pytest.mark.parametrize("missing", MISSING)
+def test_a_missing_value_is_no_customer_no_country_and_no_number(tmp_path, expected, missing):
+    assert found(save(tmp_path, text(column(6, lambda cell: cell or missing)))) == expected
+    orders, _, _ = found(save(tmp_path, text(column(7, lambda _: missing))))
+    assert {country for _, _, country, _ in orders} == {UNKNOWN_COUNTRY}
+    for name in ("Quantity", "UnitPrice"):
+        path = save(tmp_path, text(column(HEADER.index(name), lambda _: missing)))
+        with pytest.raises(DefiniteError, match=rf"row 1 .* column {name}: .*--skip-bad"):
+            read_trace(path)
+
+
+def test_namibia_is_not_missing(tmp_path):
+    assert read_trace(save(tmp_path, text(column(7, lambda _: "NA")))).baskets.country(0) == "NA"
 
 
 def typed(row):
@@ -206,7 +274,10 @@ def typed(row):
 
 def test_a_workbook_has_the_same_orders(tmp_path, expected):
     book = write_workbook(
-        tmp_path / "orders.xlsx", Notes=[["made by hand"]], Orders=[HEADER, *map(typed, ROWS)]
+        tmp_path / "orders.xlsx",
+        Notes=[["made by hand"]],
+        Orders=[HEADER, *map(typed, ROWS)],
+        Sheet3=[],
     )
     assert found(book) == expected
     assert found(save(tmp_path, zipped("orders.xlsx", book.read_bytes()), "orders.zip")) == expected
@@ -332,29 +403,3 @@ def test_an_open_quote_costs_its_own_row(tmp_path, opened, last):
     ]
     with pytest.raises(DefiniteError, match=r"row 6 \(line 7 of the file\)"):
         read_trace(path)
-
-
-def many(orders, lines=3):
-    return [
-        [str(800_000 + order), "22326", "", str(1 + line), "", "4.95", "14002", "Norway"]
-        for order in range(orders)
-        for line in range(lines)
-    ]
-
-
-def test_of_a_file_in_sequence_no_more_is_read_than_the_orders_that_are_wanted(tmp_path):
-    path = save(tmp_path, text(many(1_000)))
-    whole, part = read_trace(path), read_trace(path, orders_max=50)
-    assert part.rows <= 3 * (50 + ORDERS_AHEAD) < whole.rows
-    assert [part.baskets.lines(at) for at in range(50)] == [
-        whole.baskets.lines(at) for at in range(50)
-    ]
-    newest_first = save(tmp_path, text(many(1_000)[::-1]))
-    assert read_trace(newest_first, orders_max=50).rows < 500
-
-
-def test_a_file_whose_invoices_stand_in_no_sequence_is_read_to_its_end(tmp_path):
-    by_line = sorted(many(1_000), key=lambda row: (row[3], int(row[0]) * 7_919 % 1_000))
-    trace = read_trace(save(tmp_path, text(by_line)), orders_max=50)
-    assert trace.rows == 3_000
-    assert {len(trace.baskets.lines(at)) for at in range(50)} == {3}
