@@ -54,6 +54,9 @@ BAD_ROWS_SHOWN = 5
 # In a file sorted by invoice, an order's lines are at most this many orders apart
 ORDERS_AHEAD: Final = 100
 _OUT_OF_SEQUENCE_MAX = 0.02
+# In such a file at least this share of orders begins with another product than the order before;
+# likewise quantity and price
+_CHANGES_MIN = 0.1
 _CACHE = 65_536
 
 # At most 12 digits: a longer number may look like a card number, which the services refuse
@@ -249,7 +252,7 @@ class _Sorter:
         self._orders: dict[str, tuple[str, str, array[int]]] = {}
         self._skus: dict[str, int] = {}
         self._notes: dict[str, CreditNote] = {}
-        self._latest = self._fallen = 0
+        self._sequence = _Sequence()
 
     def add(self, row: Row) -> None:
         """Add one row below the header."""
@@ -266,11 +269,7 @@ class _Sorter:
 
         They are when invoices are sorted and enough other orders have begun since.
         """
-        begun = len(self._orders)
-        return (
-            begun >= orders + ORDERS_AHEAD
-            and min(self._fallen, begun - self._fallen) <= begun * _OUT_OF_SEQUENCE_MAX
-        )
+        return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 
     def finish(self) -> Trace:
         """Return the trace after the last row."""
@@ -319,9 +318,7 @@ class _Sorter:
         order = self._orders.get(invoice)
         if order is None:
             order = self._orders[invoice] = (customer, country, array("q"))
-            number = int(invoice)
-            self._fallen += number < self._latest
-            self._latest = number
+            self._sequence.add(int(invoice), line)
         elif order[0] != customer:
             raise _BadCellError("CustomerID", f"invoice {invoice} has two customers")
         order[2].extend(
@@ -334,6 +331,34 @@ class _Sorter:
             note = self._notes[invoice] = CreditNote(invoice, customer, len(self._orders), [])
         if note.customer == customer:
             note.lines.append(line)
+
+
+class _Sequence:
+    """Tells from the first line of each order whether a file is sorted by invoice."""
+
+    def __init__(self) -> None:
+        self._orders = self._fallen = self._invoice = 0
+        self._line = Line("", 0, 0)
+        self._changes = [0] * len(self._line)
+
+    def add(self, invoice: int, line: Line) -> None:
+        """Note the first line of the next order."""
+        self._orders += 1
+        self._fallen += invoice < self._invoice
+        for at, value in enumerate(line):
+            self._changes[at] += value != self._line[at]
+        self._invoice, self._line = invoice, line
+
+    def is_by_invoice(self) -> bool:
+        """Return whether invoices rise or fall throughout, and the rest varies.
+
+        In a file sorted by product, quantity or price they also rise, while that stays the same.
+        """
+        out_of_sequence = min(self._fallen, self._orders - self._fallen)
+        return (
+            out_of_sequence <= self._orders * _OUT_OF_SEQUENCE_MAX
+            and min(self._changes) >= self._orders * _CHANGES_MIN
+        )
 
 
 def _skip_reason(

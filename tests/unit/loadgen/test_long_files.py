@@ -1,0 +1,169 @@
+"""Long tables: no more is read than is needed, and a row costs the same however many there are."""
+
+from __future__ import annotations
+
+import cProfile
+import gzip
+import lzma
+import os
+import random
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
+from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.prepare import prepare
+from raytx.loadgen.workloads.online_retail_csv import ORDERS_AHEAD, read_trace
+from unit.loadgen.test_trace_forms import HEADER, save, text, typed
+from unit.loadgen.workbook_file import write_workbook
+
+LINES, WANTED = 3, 50
+ROWS_NEEDED = LINES * (WANTED + ORDERS_AHEAD)
+
+
+def many(orders, lines=LINES):
+    """Rows of orders in sequence, for a shop with a few products."""
+    draw = random.Random(1)
+    return [
+        [
+            str(800_000 + order),
+            str(22_320 + product),
+            f"BOX {product * 3 % 4}",
+            str(draw.randint(1, 4)),
+            "2011-03-13 09:05:00",
+            f"{draw.randint(1, 4)}.95",
+            str(14_000 + order % 7),
+            "Norway",
+        ]
+        for order in range(orders)
+        for product in draw.choices(range(4), k=lines)
+    ]
+
+
+def shuffled(rows):
+    return random.Random(1).sample(rows, len(rows))
+
+
+ROWS = many(1_000)
+
+
+def first_orders(trace):
+    return [(trace.baskets.invoice(at), trace.baskets.lines(at)) for at in range(WANTED)]
+
+
+def plan_for(path, **options):
+    return LoadPlan(data=path.parent, app="a:b", trace=path, **options)
+
+
+@pytest.mark.parametrize("rows", [ROWS, ROWS[::-1]], ids=["oldest first", "newest first"])
+def test_of_a_file_in_sequence_no_more_is_read_than_the_orders_that_are_wanted(tmp_path, rows):
+    path = save(tmp_path, text(rows))
+    whole, part = read_trace(path), read_trace(path, orders_max=WANTED)
+    assert part.rows <= ROWS_NEEDED < whole.rows
+    assert first_orders(part) == first_orders(whole)
+
+
+@pytest.mark.parametrize("pack", [gzip.compress, lzma.compress], ids=["gzip", "xz"])
+def test_the_rest_of_a_compressed_file_is_not_unpacked(tmp_path, pack):
+    cut_off = save(tmp_path, pack(text(ROWS).encode())[:-100])
+    assert read_trace(cut_off, orders_max=WANTED).rows <= ROWS_NEEDED
+
+
+def test_the_rest_of_a_pipe_is_not_taken(tmp_path):
+    path = tmp_path / "pipe"
+    os.mkfifo(path)
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit(path.write_text, text(ROWS) * 10)
+        assert read_trace(path, orders_max=WANTED).rows <= ROWS_NEEDED
+        assert isinstance(writing.exception(), BrokenPipeError)
+
+
+def test_the_rest_of_a_sheet_is_not_checked(tmp_path):
+    rows = [HEADER, *map(typed, ROWS[:ROWS_NEEDED]), ["Total"]]
+    book = write_workbook(tmp_path / "orders.xlsx", Orders=rows)
+    assert read_trace(book, orders_max=WANTED).rows <= ROWS_NEEDED
+
+
+def test_the_first_orders_have_the_same_returns_as_in_the_whole_file(tmp_path):
+    rows = []
+    for at, (invoice, sku, name, _, *rest) in enumerate(ROWS):
+        rows.append(ROWS[at])
+        if at % 30 == LINES - 1:
+            rows.append([f"C{invoice}", sku, name, "-1", *rest])
+    path = save(tmp_path, text(rows))
+    whole = prepare(plan_for(path, returns=True))
+    part = prepare(plan_for(path, returns=True, orders=WANTED))
+    assert part.trace.rows < 2 * ROWS_NEEDED
+    assert part.workload.returns == 5
+    assert part.workload.matched[:5] == whole.workload.matched[:5]
+
+
+def test_an_open_loop_reads_the_orders_that_may_arrive(tmp_path):
+    arrivals = Arrivals(10.0, 2.0)
+    trace = prepare(plan_for(save(tmp_path, text(ROWS)), arrivals=arrivals)).trace
+    assert arrivals.expected <= len(trace.baskets) <= arrivals.expected + ORDERS_AHEAD
+
+
+def test_processes_share_one_reading_of_the_first_orders(tmp_path):
+    path = save(tmp_path, text(ROWS))
+    plan = plan_for(path, orders=200, processes=3)
+    baskets = prepare(plan).trace.baskets
+    assert len(baskets) <= plan.orders + plan.processes + ORDERS_AHEAD
+    path.unlink()
+    parts = [prepare(plan.share(at), "run", baskets.part(at, 3)).workload for at in range(3)]
+    placed = [part.order_id(number) for part in parts for number in range(part.orders)]
+    assert sorted(placed) == [f"run-{800_000 + order}-0" for order in range(200)]
+
+
+@pytest.mark.parametrize("by", ["StockCode", "Description", "Quantity", "UnitPrice", "nothing"])
+def test_a_file_that_is_sorted_by_something_else_gives_whole_orders(tmp_path, by):
+    # Within one value the invoices still rise, as a spreadsheet leaves them
+    rows = sorted(ROWS, key=lambda row: row[HEADER.index(by)]) if by in HEADER else shuffled(ROWS)
+    trace = read_trace(save(tmp_path, text(rows)), orders_max=WANTED)
+    assert {len(lines) for _, lines in first_orders(trace)} == {LINES}
+
+
+def arrivals_text(rows):
+    times = (f"2011-03-13 09:{at // 600:02}:{at % 600 / 10:04.1f}" for at in range(len(rows)))
+    return text([[time, "/orders"] for time in times], ["time", "path"])
+
+
+def cost(read, path):
+    """Return the calls that reading a file takes, and the most bytes that it holds."""
+    with cProfile.Profile() as profile:
+        read(path)
+    tracemalloc.start()
+    try:
+        read(path)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    return sum(entry.callcount for entry in profile.getstats()), peak
+
+
+@pytest.mark.parametrize(
+    ("read", "write"),
+    [
+        pytest.param(read_trace, text, id="plain"),
+        pytest.param(read_trace, lambda rows: gzip.compress(text(rows).encode()), id="gzip"),
+        pytest.param(read_trace, lambda rows: text(rows).encode("utf-16"), id="UTF-16"),
+        pytest.param(read_trace, lambda rows: text(shuffled(rows)), id="unsorted"),
+        pytest.param(read_arrivals, arrivals_text, id="arrivals"),
+    ],
+)
+def test_ten_times_the_rows_take_ten_times_the_work_and_little_memory(
+    tmp_path, monkeypatch, read, write
+):
+    # Otherwise the first lines, which determine the format, would cost more than all others
+    monkeypatch.setattr("raytx.loadgen.tables.table.HEAD_LINES", 10)
+    rows = many(150, lines=20)
+    # The first reading fills caches
+    read(save(tmp_path, write(rows[:30])))
+    (calls_fixed, _), (calls_few, bytes_few), (calls, bytes_held) = (
+        cost(read, save(tmp_path, write(rows[: 30 + more]))) for more in (0, 290, 2_900)
+    )
+    assert calls - calls_fixed <= 11 * (calls_few - calls_fixed)
+    # Ten years of a shop are 5.4 million rows, and have to fit into 1 GB
+    assert (bytes_held - bytes_few) / (2_900 - 290) < 1e9 / 5.4e6
