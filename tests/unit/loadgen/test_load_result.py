@@ -6,6 +6,7 @@ import bz2
 import gzip
 import json
 import lzma
+import re
 import sys
 from array import array
 
@@ -192,13 +193,54 @@ def test_a_file_that_is_no_result_is_refused(tmp_path, text, message):
         LoadResult.read(path)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_a_result_is_read_in_the_encodings_that_windows_tools_save(tmp_path, encoding):
+SAVED = summary(notes=["Zürich's <shop>"]).to_json()
+READABLE = json.dumps(SAVED, indent=2, ensure_ascii=False) + "\n"
+LAYOUTS = {
+    "as saved": json.dumps(SAVED),
+    "Windows' line ends": READABLE.replace("\n", "\r\n"),
+    "old Mac's line ends": READABLE.replace("\n", "\r"),
+    "empty lines around it": f"\n \n{READABLE}\n\n",
+    "sorted, with tabs": json.dumps(SAVED, indent="\t", sort_keys=True),
+    "without spaces": json.dumps(SAVED, separators=(",", ":"), ensure_ascii=False),
+    "JavaScript's whole numbers": re.sub(r"\.0(?=,?\n)", "", READABLE),
+    "PowerShell's escapes": READABLE.replace("'", r"\u0027").replace("<", r"\u003c"),
+}
+ENCODINGS = [
+    (mark, encoding)
+    for encoding in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le")
+    for mark in ("", "\ufeff")
+]
+
+
+@pytest.mark.parametrize(("mark", "encoding"), ENCODINGS)
+def test_the_same_result_in_every_form(tmp_path, mark, encoding):
+    path, expected = tmp_path / "result.json", LoadResult.model_validate_json(json.dumps(SAVED))
+    for layout, text in LAYOUTS.items():
+        path.write_bytes((mark + text).encode(encoding))
+        assert LoadResult.read(path) == expected, layout
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        pytest.param(READABLE.encode("cp1252"), "save it as UTF-8", id="code page"),
+        pytest.param(f"Monday's run\n{READABLE}".encode(), "not JSON: .* line 1 ", id="title"),
+        pytest.param(READABLE.encode() * 2, "not JSON: Extra data", id="appended to another"),
+        pytest.param(
+            READABLE.replace(": 2.0", ": 2,0").encode(), "not JSON: .* line", id="decimal commas"
+        ),
+        pytest.param(
+            READABLE.replace('"wall_s"', '"Wall_S"').encode(),
+            "wall_s: Field required",
+            id="letter case",
+        ),
+    ],
+)
+def test_a_result_that_is_no_longer_one_is_refused_by_its_cause(tmp_path, content, cause):
     path = tmp_path / "result.json"
-    path.write_bytes(
-        (json.dumps(summary().to_json(), indent=2).replace("\n", "\r\n") + "\r\n").encode(encoding)
-    )
-    assert LoadResult.read(path) == result()
+    path.write_bytes(content)
+    with pytest.raises(DefiniteError, match=cause):
+        LoadResult.read(path)
 
 
 @pytest.mark.parametrize(("packer", "name"), [(gzip, "gzip"), (bz2, "bzip2"), (lzma, "xz")])
