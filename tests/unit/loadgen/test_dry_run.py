@@ -87,10 +87,10 @@ def test_arrivals_are_told_with_what_they_were_taken_for(tmp_path):
 
 
 def test_how_many_a_closed_loop_places_in_a_time_is_not_known(tmp_path):
-    assert json.loads(tell(tmp_path, "--duration", 5, "--lines", 1, "--json").stdout) == {
+    assert json.loads(tell(tmp_path, "--duration", 0.01, "--lines", 1, "--json").stdout) == {
         "orders": None
     }
-    assert "as many as have an outcome" in tell(tmp_path, "--duration", 5).stdout
+    assert "as many as have an outcome" in tell(tmp_path, "--duration", 0.01).stdout
     assert json.loads(tell(tmp_path, "--orders", 7, "--json").stdout)["orders"] == 7
 
 
