@@ -8,12 +8,15 @@ from __future__ import annotations
 import inspect
 import sysconfig
 import traceback
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, ValidationError
 
+from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.import_path import source_file_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.codec import describe
@@ -47,6 +50,10 @@ _OWN = tuple(f"{_ROOT / package}/" for package in ("orchestrator", "actors", "lo
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
+# The end of a traceback for each failure that differs in its type or in the lines that led to it
+Tracebacks = dict[tuple[str, ...], str]
+_collected: ContextVar[Tracebacks | None] = ContextVar("collected", default=None)
+
 
 def is_app_error(error: BaseException) -> bool:
     """Whether an error concerns only one call of an app's code, so that the process goes on.
@@ -64,6 +71,7 @@ def describe_failure(error: BaseException) -> str:
     called it with something wrong. The text has no secrets and at most 1,000 characters.
     """
     cause, *groups = _members(error)
+    _collect(error, cause)
     secrets = _secrets(cause)
     text = clipped(_without(secrets, _text_of(cause)), SHOWN_CHARS_MAX)
     # Its message has the line
@@ -98,9 +106,7 @@ def failed_in_app(error: BaseException) -> bool:
     If not, raytx itself found that something is missing or wrong.
     """
     files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return isinstance(error, SyntaxError) or any(
-        not _is_raytx(file) and not _is_standard(file) for file in files
-    )
+    return isinstance(error, SyntaxError) or any(map(_is_called, files))
 
 
 def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) -> str:
@@ -110,10 +116,35 @@ def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) ->
     return text if len(text) <= chars_max else f"[...]{text[-chars_max:]}"
 
 
+@contextmanager
+def tracebacks_collected() -> Iterator[Tracebacks]:
+    """Collect the tracebacks of the failures that are described in the block, for lack of a log."""
+    found: Tracebacks = {}
+    token = _collected.set(found)
+    try:
+        yield found
+    finally:
+        _collected.reset(token)
+
+
+def _collect(error: BaseException, cause: BaseException) -> None:
+    found = _collected.get()
+    # Their messages say it all
+    if found is None or isinstance(cause, RaytxError | SyntaxError) or not is_app_error(cause):
+        return
+    lines = [
+        f"{frame.f_code.co_filename}:{line}"
+        for frame, line in traceback.walk_tb(cause.__traceback__)
+        if _is_called(frame.f_code.co_filename)
+    ]
+    key = (type(cause).__name__, *lines)
+    if key not in found and failed_in_app(error):
+        found[key] = traceback_end(error)
+
+
 def _trace(error: BaseException) -> str:
     steps = traceback.extract_tb(error.__traceback__)
-    files = [step.filename for step in steps]
-    first = next((number for number, file in enumerate(files) if not _is_raytx(file)), 0)
+    first = next((number for number, step in enumerate(steps) if _is_called(step.filename)), 0)
     return "".join(traceback.format_list(steps[first:][-FRAMES_MAX:])) + "\n".join(
         [_text_of(error), *map(str, getattr(error, "__notes__", ()))]
     )
@@ -151,7 +182,7 @@ def _own_step(files: Sequence[str]) -> int:
     if own:
         return own[-1]
     # The app may be an installed package: that of the first code that raytx called
-    called = next((file for file in files if not _is_raytx(file) and not _is_standard(file)), "")
+    called = next(filter(_is_called, files), "")
     package = _package(called)
     return max(
         (number for number, file in enumerate(files) if package and _package(file) == package),
@@ -167,6 +198,11 @@ def _has_own_line(error: BaseException) -> bool:
 def _is_own(file: str) -> bool:
     """Whether it is the app's: neither of raytx nor installed."""
     return not _is_raytx(file) and not _is_library(file)
+
+
+def _is_called(file: str) -> bool:
+    """Whether it is the app's or of an installed package: neither of raytx nor of Python."""
+    return not _is_raytx(file) and not _is_standard(file)
 
 
 def _is_raytx(file: str) -> bool:

@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.testing.run_all import Plan, Results
+from raytx.orchestrator.testing.run_all import Plan, Results, tell_raised
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport
 from raytx.orchestrator.testing.simulation.simulator import Explored, tell
 
@@ -25,11 +25,12 @@ GUARANTEES = {
     "M": "steps follow the ledger's table",
     "R": "stored data is right",
     "X": "each effect happens once",
+    "bug": "no process raises",
 }
 
 
 def render(plan: Plan, done: Results) -> RenderableType:
-    """Render a table, and every violation with its trace."""
+    """Render a table, every violation with its trace, and last what the app's code has raised."""
     table = Table(
         "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
     )
@@ -56,7 +57,7 @@ def render(plan: Plan, done: Results) -> RenderableType:
             _explored(explored),
             str(int(explored.violation is not None)),
         )
-    return Group(table, *(Text(violation) for violation in _violations(plan, done)))
+    return Group(table, *map(Text, [*_violations(plan, done), *tell_raised(done.tracebacks)]))
 
 
 def to_json(plan: Plan, done: Results) -> dict[str, Any]:
@@ -93,6 +94,7 @@ def to_json(plan: Plan, done: Results) -> dict[str, Any]:
         },
         "elapsed_s": {part: round(s, 1) for part, s in done.elapsed_s.items()},
         "violations": _violations(plan, done),
+        "tracebacks": list(done.tracebacks.values()),
     }
 
 

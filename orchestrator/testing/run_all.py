@@ -19,11 +19,22 @@ from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.testing.contract.report import ContractReport
+from raytx.orchestrator.testing.simulation.cluster import ViolationError
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport, sweep
 from raytx.orchestrator.testing.simulation.schedule import Run
-from raytx.orchestrator.testing.simulation.simulator import Explored, Simulator, explore
+from raytx.orchestrator.testing.simulation.simulator import (
+    Explored,
+    OpeningError,
+    Simulator,
+    explore,
+)
 from raytx.orchestrator.testing.simulation.workload import Workload
-from raytx.orchestrator.user_code import describe_failure, failed_in_app
+from raytx.orchestrator.user_code import (
+    Tracebacks,
+    describe_failure,
+    failed_in_app,
+    tracebacks_collected,
+)
 
 CHUNK = 1_000
 POSTGRES_CHUNK = 50
@@ -79,6 +90,7 @@ class Results:
         shrunk: the first violation of the simulator, reduced to as few faults as possible, and its
             saga.
         elapsed_s: seconds, by part.
+        tracebacks: of what the app's code has raised, whether a check failed for it or not.
     """
 
     contracts: list[ContractReport] = field(default_factory=list)
@@ -86,6 +98,7 @@ class Results:
     explored: dict[str, Explored] = field(default_factory=dict)
     shrunk: tuple[str, Run] | None = None
     elapsed_s: dict[str, float] = field(default_factory=dict)
+    tracebacks: Tracebacks = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:
@@ -137,20 +150,35 @@ def run_all(plan: Plan, progress: Progress = lambda _saga, _explored: None) -> R
     Raises:
         DefiniteError: E_CONFIG, E_SAGA_DEFINITION; E_SERVICE_ERROR where code of the app raised
             outside of any handler, for example in an audit, or made a real call to the outside.
+            The message ends with the tracebacks of what the app's code has raised.
     """
-    try:
-        return _run_all(plan, progress)
-    except (Exception, OutsideCall, BaseExceptionGroup) as error:
-        if isinstance(error, DefiniteError) or not failed_in_app(error):
-            raise
-        raise DefiniteError(
-            ErrorCode.SERVICE_ERROR, f"{plan.target}: {describe_failure(error)}"
-        ) from error
+    with _app_errors_reported(plan) as tracebacks:
+        return _run_all(plan, progress, Results(tracebacks=tracebacks))
 
 
-def _run_all(plan: Plan, progress: Progress) -> Results:
+def tell_raised(tracebacks: Tracebacks) -> list[str]:
+    """Give each traceback a heading, after an empty line."""
+    return [f"\nthe app's code raised:\n{text}" for text in tracebacks.values()]
+
+
+@contextmanager
+def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
+    """Collect what the app's code raises in this process, and add it to an error that ends it."""
+    with tracebacks_collected() as tracebacks:
+        try:
+            yield tracebacks
+        except (Exception, OutsideCall, BaseExceptionGroup) as error:
+            if isinstance(error, DefiniteError):
+                code, text = error.code, error.message
+            elif failed_in_app(error):
+                code, text = ErrorCode.SERVICE_ERROR, f"{plan.target}: {describe_failure(error)}"
+            else:
+                raise
+            raise DefiniteError(code, "\n".join([text, *tell_raised(tracebacks)])) from error
+
+
+def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
-    results = Results()
     if "contract" in plan.parts:
         began_s = time.monotonic()
         used = {step.service for name in names for step in app.saga(name).steps}
@@ -161,7 +189,8 @@ def _run_all(plan: Plan, progress: Progress) -> Results:
             ignore_attributes=plan.ignore_attributes,
         )
         results.elapsed_s["contract"] = time.monotonic() - began_s
-    if "sweep" in plan.parts:
+    # The sweep would repeat a handler that raises until every deadline, which takes minutes
+    if "sweep" in plan.parts and (results.ok or not results.tracebacks):
         began_s = time.monotonic()
         for name in names:
             with _simulator(replace(plan, on_disk=False), path, name) as one:
@@ -170,7 +199,8 @@ def _run_all(plan: Plan, progress: Progress) -> Results:
     if "simulator" in plan.parts and results.ok:
         began_s = time.monotonic()
         until_s = began_s + plan.minutes * 60 if plan.minutes else None
-        for name, found in _explore_in_chunks(plan, path, names, until_s):
+        for name, found, tracebacks in _explore_in_chunks(plan, path, names, until_s):
+            results.tracebacks.update(tracebacks)
             results.explored.setdefault(name, Explored()).add(found)
             progress(name, results.explored[name])
             if found.violation is not None:
@@ -183,7 +213,7 @@ def _run_all(plan: Plan, progress: Progress) -> Results:
 
 def _explore_in_chunks(
     plan: Plan, path: str, names: list[str], until_s: float | None
-) -> Iterator[tuple[str, Explored]]:
+) -> Iterator[tuple[str, Explored, Tracebacks]]:
     """Run chunks of schedules, each saga in turn, up to the number of seeds or the end time."""
     if plan.workers == 1 and until_s is not None:
         yield from _explore_for_a_time(plan, path, names, until_s)
@@ -199,7 +229,7 @@ def _explore_in_chunks(
     )
     if plan.workers == 1:
         for job in jobs:
-            yield job[1], explore_seeds(*job)
+            yield job[1], *explore_seeds(*job)
         return
     with ProcessPoolExecutor(plan.workers, mp_context=get_context("spawn")) as pool:
         waiting = [
@@ -207,7 +237,7 @@ def _explore_in_chunks(
         ]
         while waiting:
             name, future = waiting.pop(0)
-            yield name, future.result()
+            yield name, *future.result()
             more = next(jobs, None) if until_s is None or time.monotonic() < until_s else None
             if more is not None:
                 waiting.append((more[1], pool.submit(explore_seeds, *more)))
@@ -215,19 +245,21 @@ def _explore_in_chunks(
 
 def _explore_for_a_time(
     plan: Plan, path: str, names: Sequence[str], until_s: float
-) -> Iterator[tuple[str, Explored]]:
+) -> Iterator[tuple[str, Explored, Tracebacks]]:
     """Run chunks until the end time; each saga gets the same processor time."""
     spent_s = dict.fromkeys(names, 0.0)
     next_seed = dict.fromkeys(names, plan.first_seed)
     while time.monotonic() < until_s:
         name = min(names, key=lambda each: spent_s[each])
-        found = explore_seeds(path, name, next_seed[name], plan.chunk, plan)
+        found, tracebacks = explore_seeds(path, name, next_seed[name], plan.chunk, plan)
         spent_s[name] += found.cpu_s
         next_seed[name] += plan.chunk
-        yield name, found
+        yield name, found, tracebacks
 
 
-def explore_seeds(path: str, saga: str, start: int, count: int, plan: Plan) -> Explored:
+def explore_seeds(
+    path: str, saga: str, start: int, count: int, plan: Plan
+) -> tuple[Explored, Tracebacks]:
     """Run consecutive schedules of one saga, possibly in another process.
 
     Args:
@@ -237,8 +269,8 @@ def explore_seeds(path: str, saga: str, start: int, count: int, plan: Plan) -> E
         count: how many.
         plan: names the engine.
     """
-    with _simulator(plan, path, saga) as simulator:
-        return explore(simulator, range(start, start + count))
+    with _app_errors_reported(plan) as tracebacks, _simulator(plan, path, saga) as simulator:
+        return explore(simulator, range(start, start + count)), tracebacks
 
 
 @contextmanager
@@ -246,12 +278,22 @@ def _simulator(plan: Plan, path: str, saga: str) -> Iterator[Simulator]:
     """Make a simulator on the plan's engine."""
     workload = Workload(load_app(path), saga)
     if plan.postgres is None:
-        yield Simulator(workload, on_disk=plan.on_disk)
+        yield _opened(workload, on_disk=plan.on_disk)
         return
     from raytx.orchestrator.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
 
     with postgres_storage.scratch_schema(workload.app, plan.postgres) as empty:
-        yield Simulator(workload, empty=empty)
+        yield _opened(workload, empty=empty)
+
+
+def _opened(workload: Workload, **engine: Any) -> Simulator:
+    """Make a simulator, which runs the app's opening transactions."""
+    try:
+        return Simulator(workload, **engine)
+    except (OpeningError, ViolationError) as error:
+        raise DefiniteError(
+            ErrorCode.SAGA_DEFINITION, f"the opening of the app failed: {error}"
+        ) from None
 
 
 def _app_with(module: Any, saga: Saga) -> str:

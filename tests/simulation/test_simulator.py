@@ -193,6 +193,15 @@ def test_the_command_prints_how_to_repeat_a_violation() -> None:
     assert "replay: raytx test simulation.trips:app --only simulator --first-seed " in result.stdout
 
 
+def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
+    # The opening runs once, and must not meet the mistake
+    Simulator(Workload(trips, "book_trip"))
+    with patch("raytx.actors.runtime.batch.decide", side_effect=LookupError("no row")):
+        result = CliRunner().invoke(cli, ["test", "simulation.trips:app", "--only", "sweep"])
+    assert "guarantee bug (no process raises) was broken" in result.stdout
+    assert "LookupError: no row" in result.stdout
+
+
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [

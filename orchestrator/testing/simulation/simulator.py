@@ -38,6 +38,10 @@ _ARRIVALS = frozenset(
 )
 
 
+class OpeningError(AssertionError):
+    """An opening transaction of the app has aborted."""
+
+
 class Simulator:
     """Runs schedules of one workload.
 
@@ -205,7 +209,7 @@ def _submit_opening(cluster: SimulatedCluster, app: App) -> None:
         settle(cluster)
         outcome = cluster.answers[-1].outcome
         if outcome.code:
-            raise AssertionError(
+            raise OpeningError(
                 f"opening transaction {number} ({name}) aborted: {outcome.code} {outcome.message}"
             )
 

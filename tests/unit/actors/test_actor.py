@@ -135,7 +135,7 @@ class OneLoop(ServiceProcess):
 
 
 class Rig:
-    def __init__(self, data_dir, **settings):
+    def __init__(self, data_dir, app_path=f"{__name__}:app", process=OneLoop, **settings):
         self.data_dir, self.owner = data_dir, Owner()
         purse.gate, purse.asked = asyncio.Event(), 0
         if place_at(data_dir).is_shared:
@@ -143,14 +143,9 @@ class Rig:
         elif not DataDirectory(data_dir).service_path("purse").exists():
             create_store(DataDirectory(data_dir).service_path("purse"), purse.name)
         spec = ParticipantSpec(
-            "purse",
-            f"{__name__}:app",
-            str(data_dir),
-            "test",
-            "run",
-            make_settings(**settings).pack(),
+            "purse", app_path, str(data_dir), "test", "run", make_settings(**settings).pack()
         )
-        self.host = ServiceActor(spec, self.owner, OneLoop())
+        self.host = ServiceActor(spec, self.owner, process())
 
     async def exchange(self, *commands, sender="shard-0", incarnation="a", **more):
         """Collect replies, as a shard does, until every message has a final one."""

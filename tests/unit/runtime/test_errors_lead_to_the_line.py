@@ -5,23 +5,38 @@ from __future__ import annotations
 import asyncio
 import http.client
 import inspect
+import json
 import re
 import socket
 import sys
 import urllib.request
+from functools import partial
 
 import httpx2
 import pytest
 from pydantic import BaseModel
+from typer.testing import CliRunner
 
+from raytx.actors.runtime.actor import ServiceProcess
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
-from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.core.records import Decided
-from raytx.orchestrator.core.saga import Context, Saga, Step
+from raytx.actors.service import Call, Refused, Service, State
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.admin.tracebacks import newest_tracebacks
+from raytx.orchestrator.core.messages import ClientBatch, Command, Kind, Status, SubmitRequest
+from raytx.orchestrator.core.records import Decided, encode
+from raytx.orchestrator.core.saga import Context, Saga, Step, encode_plain
+from raytx.orchestrator.core.settings import LogLevel, make_settings
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.orchestrator.testing import check_app
 from raytx.orchestrator.testing.run_all import Plan, run_all
+from unit.actors.test_actor import Rig
+from unit.console.site import begun, transaction_id, write_log
 from unit.core.coordinator_bench import CoreBench
+from unit.telemetry.test_watchdog import Log
 
 
 class Order(BaseModel):
@@ -45,7 +60,7 @@ BUILDERS = [misspelt, missing, in_a_library]
 
 def place_of(function):
     lines, first = inspect.getsourcelines(function)
-    return rf"{re.escape(__file__)}, line {first + len(lines) - 1}, in {function.__name__}: return "
+    return rf"{re.escape(__file__)}, line {first + len(lines) - 1}, in {function.__name__}: \w"
 
 
 def fails_later(_context):
@@ -96,12 +111,22 @@ def test_a_request_that_is_no_plain_data_names_its_builder():
     )
 
 
-def error_of_test(monkeypatch, **members):
-    """Return the error of `raytx test` for an app with these members."""
-    for name, member in members.items():
-        monkeypatch.setattr(sys.modules[__name__], name, member, raising=False)
+@pytest.fixture(autouse=True)
+def short_contract_check(monkeypatch):
+    """These bugs show with any request."""
+    shorter = partial(check_app, examples=2, cases=2)
+    monkeypatch.setattr("raytx.orchestrator.testing.run_all.check_app", shorter)
+
+
+def path_of(monkeypatch, app):
+    monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
+    return f"{__name__}:app"
+
+
+def error_of_test(monkeypatch, app):
+    """Return the error of `raytx test` for an app."""
     with pytest.raises(DefiniteError) as caught:
-        run_all(Plan(f"{__name__}:app", seeds=5, pairs=2))
+        run_all(Plan(path_of(monkeypatch, app), seeds=5, pairs=2))
     return caught.value.message
 
 
@@ -128,10 +153,260 @@ class Audited(Shop):
     ],
 )
 def test_raytx_test_names_the_line(monkeypatch, service, definition, place):
-    assert re.search(
-        place_of(place),
-        error_of_test(monkeypatch, app=App(services=[service()], sagas=[definition()])),
+    told = error_of_test(monkeypatch, app=App(services=[service()], sagas=[definition()]))
+    message, _, traceback = told.partition(RAISED)
+    assert re.search(place_of(place), message)
+    assert functions_in(traceback) == [place.__name__]
+
+
+def rate_of(sku):
+    return {"known": 1}[sku]
+
+
+def price_of(request):
+    return 2 * rate_of(request.sku)
+
+
+async def a_missing_key(request):
+    return price_of(request)
+
+
+async def a_librarys_error(request):
+    return json.loads(request.sku)
+
+
+async def in_a_task_group(request):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(a_missing_key(request))
+
+
+async def in_a_thread(request):
+    return await asyncio.to_thread(price_of, request)
+
+
+async def raised_from_another(request):
+    try:
+        return price_of(request)
+    except KeyError as error:
+        raise LookupError("no price") from error
+
+
+class Purse(Service):
+    """Has every kind of handler; the one that is named has a bug, two calls deep."""
+
+    name = "purse"
+
+    def __init__(self, broken="", asks=a_missing_key):
+        super().__init__()
+        self.broken, self.asks = broken, asks
+
+    def prepare_hold(self, state: State, request: Order) -> Order:
+        return price_of(request) if self.broken == "prepare_hold" else request
+
+    def commit_hold(self, state: State, request: Order, result: Order) -> None:
+        return price_of(request) if self.broken == "commit_hold" else None
+
+    def rollback_hold(self, state: State, request: Order, result: Order) -> None:
+        return price_of(request) if self.broken == "rollback_hold" else None
+
+    def perform_note(self, state: State, request: Order) -> Order:
+        return price_of(request) if self.broken == "perform_note" else request
+
+    async def prepare_lend(self, call: Call, request: Order) -> Order:
+        return price_of(request) if self.broken == "prepare_lend" else request
+
+    async def commit_lend(self, call: Call, request: Order, result: Order) -> None:
+        return price_of(request) if self.broken == "commit_lend" else None
+
+    async def rollback_lend(self, call: Call, request: Order, result: Order | None) -> None:
+        return price_of(request) if self.broken == "rollback_lend" else None
+
+    async def perform_tell(self, call: Call, request: Order) -> Order:
+        return price_of(request) if self.broken == "perform_tell" else request
+
+    async def ask_pay(self, request: Order) -> int:
+        return await self.asks(request) if self.broken == "ask_pay" else 1
+
+    def prepare_pay(self, state: State, request: Order, answer: int) -> Order:
+        return request
+
+    def commit_pay(self, state: State, request: Order, result: Order) -> None: ...
+
+    def rollback_pay(self, state: State, request: Order, result: Order) -> None: ...
+
+
+def app_of(purse, builder=buys, **more):
+    steps = [
+        *(
+            Step(name=name, service="purse", request=builder, compensation="undo")
+            for name in ("hold", "lend", "pay")
+        ),
+        *(
+            Step(name=name, service="purse", request=buys, after_commit=True)
+            for name in ("note", "tell")
+        ),
+    ]
+    saga = Saga(
+        name="sample", input=Order, steps=steps, example=lambda number: {"sku": f"s{number}"}
     )
+    return App(services=[purse], sagas=[saga], **more)
+
+
+RAISED = "\nthe app's code raised:\n"
+TO_RATE = ["price_of", "rate_of"]
+HANDLERS = [
+    *(f"{part}_{name}" for name in ("hold", "lend") for part in ("prepare", "commit", "rollback")),
+    "perform_note",
+    "perform_tell",
+]
+# The method with the bug, what `ask_pay` calls, the functions of the traceback, the exception
+BUGS = [
+    *(pytest.param(name, None, [name, *TO_RATE], "KeyError", id=name) for name in HANDLERS),
+    *(
+        pytest.param("ask_pay", asks, functions, error, id=asks.__name__)
+        for asks, functions, error in [
+            (a_missing_key, ["ask_pay", "a_missing_key", *TO_RATE], "KeyError"),
+            (a_librarys_error, ["ask_pay", "a_librarys_error"], "JSONDecodeError"),
+            (in_a_task_group, ["a_missing_key", *TO_RATE], "KeyError"),
+            (in_a_thread, ["ask_pay", "in_a_thread", *TO_RATE], "KeyError"),
+            (
+                raised_from_another,
+                ["raised_from_another", *TO_RATE, "ask_pay", "raised_from_another"],
+                "LookupError",
+            ),
+        ]
+    ),
+]
+
+
+def functions_in(traceback):
+    """Those of this file; the traceback must begin here, and have nothing of raytx."""
+    assert traceback.startswith(f'  File "{__file__}"')
+    assert not re.search(r'File "[^"]*/(actors/runtime|orchestrator)/', traceback)
+    return re.findall(rf'File "{re.escape(__file__)}", line \d+, in (\w+)', traceback)
+
+
+async def failing_reply(app_path, data, operation, kinds):
+    """Send messages of the first transaction to the service's actor; return the last reply."""
+    write_log(DataDirectory(data), [begun(0, "sample")])
+    rig = Rig(data, app_path, ServiceProcess)
+    try:
+        for kind in kinds:
+            request = encode_plain(Order()) if kind in (Kind.PREPARE, Kind.PERFORM) else b""
+            command = Command(transaction_id(0), operation, kind, 1, 1, operation, request)
+            reply = await rig.one(command)
+    finally:
+        await rig.host.close()
+        configure_logging("test", None, LogLevel.OFF)
+    assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
+    return reply
+
+
+def logged_failures(data):
+    (path,) = (data / "logs").glob("*.jsonl")
+    events = map(json.loads, path.read_text().splitlines())
+    return [event for event in events if "traceback" in event]
+
+
+MESSAGES = {
+    "ask": [Kind.PREPARE],
+    "prepare": [Kind.PREPARE],
+    "commit": [Kind.PREPARE, Kind.COMMIT],
+    "rollback": [Kind.PREPARE, Kind.ROLLBACK],
+    "perform": [Kind.PERFORM],
+}
+
+
+@pytest.mark.parametrize(("broken", "asks", "functions", "error"), BUGS)
+async def test_a_services_bug_is_in_its_reply_in_the_log_and_in_show(
+    monkeypatch, tmp_path, *, broken, asks, functions, error
+):
+    path = path_of(monkeypatch, app_of(Purse(broken, asks)))
+    part, operation = broken.split("_")
+    reply = await failing_reply(path, tmp_path, operation, MESSAGES[part])
+    assert reply.message.startswith(f"{error}: ")
+    assert re.search(place_of(globals()[functions[-1]]), reply.message)
+    (event,) = logged_failures(tmp_path)
+    assert event["message"] == reply.message
+    assert functions_in(event["traceback"]) == functions
+    shown = CliRunner().invoke(cli, ["show", reply.transaction, "--data", tmp_path, "--app", path])
+    assert shown.stdout.endswith(f"step {operation}, attempt 1:\n{event['traceback']}\n")
+
+
+async def test_so_is_a_bug_of_the_call_that_a_rollback_repeats(monkeypatch, tmp_path):
+    path = path_of(monkeypatch, app_of(Purse("ask_pay")))
+    reply = await failing_reply(path, tmp_path, "pay", [Kind.PREPARE, Kind.ROLLBACK])
+    assert re.search(place_of(rate_of), reply.message)
+    _, event = logged_failures(tmp_path)
+    assert functions_in(event["traceback"]) == ["ask_pay", "a_missing_key", *TO_RATE]
+
+
+async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch, tmp_path):
+    path = path_of(monkeypatch, app_of(Purse(), missing))
+    shard = Shard(ShardSpec(0, 1, path, str(tmp_path), "test", "run", make_settings().pack()))
+    # Before its first task runs
+    shard._log = Log()
+    try:
+        submit = SubmitRequest(1, "key", "sample", encode_plain(Order()), 30_000)
+        await shard.exchange(encode(ClientBatch(1, "client", [submit])))
+    finally:
+        shard._watchdog.close()
+        configure_logging("test", None, LogLevel.OFF)
+    transaction = logged_failures(tmp_path)[0]["transaction"]
+    found = newest_tracebacks(tmp_path / "logs", transaction, 0)
+    assert functions_in(found[0].text) == ["missing"]
+
+
+def raytx_test(path, *options):
+    return CliRunner().invoke(cli, ["test", path, "--seeds", "3", "--pairs", "0", *options])
+
+
+@pytest.mark.parametrize(("broken", "asks", "functions", "error"), BUGS)
+def test_raytx_test_ends_with_the_traceback_of_a_services_bug(
+    monkeypatch, broken, asks, functions, error
+):
+    ended = raytx_test(path_of(monkeypatch, app_of(Purse(broken, asks))))
+    assert ended.exit_code == 1
+    report, traceback = ended.stdout.split(RAISED)
+    assert functions_in(traceback) == functions
+    assert traceback.splitlines()[-1].startswith(f"{error}: ")
+    assert "\nsweep " not in report
+
+
+OPENING = [("sample", {})]
+
+
+@pytest.mark.parametrize(
+    ("make", "only", "exit_code", "first"),
+    [
+        (lambda: app_of(Purse("commit_hold")), "sweep", 1, "commit_hold"),
+        (lambda: app_of(Purse("perform_tell")), "simulator", 1, "perform_tell"),
+        # Every transaction aborts, which breaks no guarantee
+        (lambda: app_of(Purse(), missing), "simulator", 0, "missing"),
+        (lambda: app_of(Purse("prepare_hold"), opening=OPENING), "contract", 2, "prepare_hold"),
+        (lambda: app_of(Purse("commit_hold"), opening=OPENING), "sweep", 2, "commit_hold"),
+        (lambda: app_of(Purse(), missing, opening=OPENING), "simulator", 2, "missing"),
+    ],
+)
+def test_so_does_each_part_alone_and_the_opening(monkeypatch, make, only, exit_code, first):
+    ended = raytx_test(path_of(monkeypatch, make()), "--only", only)
+    assert ended.exit_code == exit_code
+    _, traceback = (ended.stderr if exit_code == 2 else ended.stdout).split(RAISED)
+    assert functions_in(traceback)[0] == first
+
+
+def test_the_json_of_raytx_test_has_the_traceback(monkeypatch):
+    ended = raytx_test(path_of(monkeypatch, app_of(Purse("rollback_hold"))), "--json")
+    (traceback,) = json.loads(ended.stdout)["tracebacks"]
+    assert functions_in(traceback) == ["rollback_hold", *TO_RATE]
+
+
+audited = App(services=[Audited()], sagas=[saga_of(buys)])
+
+
+def test_a_traceback_comes_back_from_a_worker():
+    ended = raytx_test(f"{__name__}:audited", "--only", "simulator", "--workers", "2")
+    assert functions_in(ended.stderr.partition(RAISED)[2]) == ["audit"]
 
 
 async def by_asyncio(port):
@@ -207,6 +482,7 @@ def test_a_call_outside_is_stopped_where_time_is_simulated(monkeypatch, call, po
         "time is simulated here and nothing outside is called: give the service a stand-in" in told
     )
     assert f"in {call.__name__}" in told
+    assert RAISED not in told
 
 
 def test_sockets_work_again_afterwards():
