@@ -153,7 +153,7 @@ def of_a_known_look():
 
 def at_the_cut(login):
     raise ValueError(
-        "x" * (user_code.TOLD_CHARS_MAX - 30) + login.word.get_secret_value() + "x" * 100
+        "x" * (user_code.SHOWN_CHARS_MAX - 40) + login.word.get_secret_value() + "x" * 100
     )
 
 
