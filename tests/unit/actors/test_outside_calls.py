@@ -1,20 +1,31 @@
-"""Which messages wait for a call of `ask_x`, and when a second call starts."""
+"""Which messages wait for a call of `ask_x`, when a second call starts, and when they end."""
 
 from __future__ import annotations
 
-import pytest
+import asyncio
 
-from raytx.actors.runtime.batch import UNASKED, Work
+import pytest
+from pydantic import BaseModel
+
+from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.batch import UNASKED, Outcome, Work
+from raytx.actors.runtime.call_thread import CallsOnSameLoop
 from raytx.actors.runtime.outside_calls import REPORT_AFTER_MS, OutsideCalls
+from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.service import Service, State
+from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS
+from raytx.orchestrator.core.saga import encode_plain
 
 TXN = make_id(1, 1, 1, 1)
 KEY = (TXN, "pay")
+TEN = encode_plain({"amount": 10})
 
 
-def prepare(attempt: int = 1, request: bytes = b"ten", peer: str = "shard-0") -> Work:
+def prepare(attempt: int = 1, request: bytes = TEN, peer: str = "shard-0") -> Work:
     return Work(Command(TXN, "pay", Kind.PREPARE, attempt, 1, "hold", request), peer)
 
 
@@ -32,7 +43,7 @@ def test_a_repeat_joins_and_starts_a_second_call_only_beside_one_that_hangs(
     assert calls.join(again, CALL_AGAIN_MS - 1) is None
     second = calls.join(again, CALL_AGAIN_MS)
     assert second is not None
-    assert (second.kind, second.request) == (Kind.PREPARE, b"ten")
+    assert (second.kind, second.request) == (Kind.PREPARE, TEN)
     # Two are enough
     assert calls.join(again, 10 * CALL_AGAIN_MS) is None
     works = calls.answered(KEY, "yes")
@@ -89,3 +100,94 @@ def test_everybody_who_waits_is_told_once_that_it_is_under_way() -> None:
     calls.join(prepare(2), CALL_AGAIN_MS)
     (report,) = calls.reports(CALL_AGAIN_MS + REPORT_AFTER_MS)
     assert (report.reply.attempt, report.reply.calls) == (2, 2)
+
+
+HOUR_S = 3_600
+PERFORM = Work(Command(TXN, "pay", Kind.PERFORM, 1, 1, "tell", TEN), "shard-0")
+
+
+class Amount(BaseModel):
+    amount: int
+
+
+class Bank(Service):
+    """Its calls take so many seconds, one after the other; it notes when each has ended."""
+
+    name = "bank"
+
+    def __init__(self, *takes_s: int) -> None:
+        super().__init__()
+        self.takes_s = list(takes_s)
+        self.ended_s: list[float] = []
+
+    async def ask_hold(self, request: Amount) -> str:
+        try:
+            return await asyncio.sleep(self.takes_s.pop(0), "yes")
+        finally:
+            self.ended_s.append(asyncio.get_running_loop().time())
+
+    def prepare_hold(self, state: State, request: Amount, answer: str) -> Amount:
+        return request
+
+    def commit_hold(self, state: State, request: Amount, result: Amount) -> None: ...
+
+    def rollback_hold(self, state: State, request: Amount, result: Amount) -> None: ...
+
+    async def ask_tell(self, request: Amount) -> str:
+        return await self.ask_hold(request)
+
+    def perform_tell(self, state: State, request: Amount, answer: str) -> Amount:
+        return request
+
+
+class ImpatientBank(Bank):
+    call_ms_max = 5_000
+
+
+async def results_of(bank: Bank, messages: dict[int, Work]) -> list[str]:
+    """Let messages arrive at their seconds; return the answer or error that each one gets."""
+    results: list[str] = []
+
+    def answered(works: list[Work]) -> None:
+        results.extend(work.answer for work in works)
+
+    def failed(outcomes: list[Outcome]) -> None:
+        results.extend(one.reply.message for one in outcomes)
+
+    calls = AsyncCalls(
+        bank.name,
+        bank.bound,
+        answered,
+        failed,
+        results.append,
+        thread=CallsOnSameLoop(),
+        provider=Provider(bank.name, BreakerPolicy()),
+    )
+    for at_s, work in messages.items():
+        asyncio.get_running_loop().call_at(at_s, calls.start, work)
+    await asyncio.sleep(2 * HOUR_S)
+    return results
+
+
+GIVEN_UP = "ask_hold had not returned after 60 s"
+# The service, messages by the second of their arrival, when the calls end, what each message gets
+ENDS = {
+    "hangs": (Bank(HOUR_S), {0: prepare()}, [60], GIVEN_UP),
+    "answers in time": (Bank(59), {0: prepare()}, [59], "yes"),
+    "answers late": (Bank(61), {0: prepare()}, [60], GIVEN_UP),
+    "both hang": (Bank(HOUR_S, HOUR_S), {0: prepare(), 15: prepare(2)}, [60, 75], GIVEN_UP),
+    "second answers": (Bank(HOUR_S, 50), {0: prepare(), 15: prepare(2)}, [60, 65], "yes"),
+    "of a rollback": (Bank(HOUR_S), {0: rollback()}, [60], GIVEN_UP),
+    "a rollback joins": (Bank(HOUR_S), {0: prepare(), 5: rollback()}, [60], GIVEN_UP),
+    "of a perform": (Bank(HOUR_S), {0: PERFORM}, [60], "ask_tell had not returned after 60 s"),
+    "own limit": (ImpatientBank(6), {0: prepare()}, [5], "ask_hold had not returned after 5 s"),
+}
+
+
+@pytest.mark.parametrize("case", ENDS)
+def test_each_call_ends_after_60_s(case: str) -> None:
+    bank, messages, ended_s, result = ENDS[case]
+    loop = VirtualTimeLoop()
+    results = loop.finish(results_of(bank, messages))
+    loop.close()
+    assert (bank.ended_s, results) == (ended_s, [result] * len(messages))
