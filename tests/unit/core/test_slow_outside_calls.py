@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import pytest
 from pydantic import BaseModel
 
@@ -15,20 +18,27 @@ from raytx.orchestrator.core.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.core.records import AppendResult, AppendStatus, Decided
+from raytx.orchestrator.core.records import AppendResult, AppendStatus, Decided, Decision
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.core.saga import Saga, Step, encode_plain
+from unit.core.coordinator_bench import stored_transaction
 
 OPEN_MAX = 40
+# How many steps may wait for the calls of one operation
+OUTSIDE_MAX = OPEN_MAX // 4
 
 
 class Input(BaseModel):
     pass
 
 
-def saga(name: str, **more: RetryPolicy) -> Saga:
-    step = Step(name=name, service="bank", request=lambda _: {}, compensation="undo", **more)
-    return Saga(name=name, input=Input, steps=[step], deadline_ms=120_000)
+def step(name: str, service: str = "bank", **more: Any) -> Step:
+    undone = {} if more.get("after_commit") else {"compensation": "undo"}
+    return Step(name=name, service=service, request=lambda _: {}, **undone, **more)
+
+
+def saga(name: str, *steps: Step, **more: RetryPolicy) -> Saga:
+    return Saga(name=name, input=Input, steps=steps or [step(name, **more)], deadline_ms=120_000)
 
 
 SAGAS = [
@@ -36,6 +46,9 @@ SAGAS = [
     saga("look"),
     saga("patient", prepare_retry=RetryPolicy(attempt_timeout_ms=25_000)),
     saga("once", prepare_retry=RetryPolicy(attempts_max=1)),
+    saga("abroad", step("call", "other_bank")),
+    saga("twice", step("first", operation="call"), step("second", operation="call")),
+    saga("receipt", step("look"), step("mail", after_commit=True)),
 ]
 
 
@@ -141,8 +154,7 @@ def test_a_step_with_one_attempt_waits_until_its_call_times_out() -> None:
 
 def test_slow_calls_keep_out_only_sagas_that_make_them() -> None:
     shard = Shard()
-    calls = OPEN_MAX // 4
-    for _ in range(calls):
+    for _ in range(OUTSIDE_MAX):
         shard.submit("call")
         shard.say(shard.sent[-1][1], Status.WORKING, 1)
     refused = shard.told[shard.submit("call")]
@@ -153,9 +165,9 @@ def test_slow_calls_keep_out_only_sagas_that_make_them() -> None:
     )
     assert (
         refused.message
-        == f"{calls} transactions wait for calls to the outside that 'call' of bank has made"
+        == f"{OUTSIDE_MAX} transactions wait for calls to the outside that 'call' of bank has made"
     )
-    assert set(shard.core.full_ms) == {"call"}
+    assert set(shard.core.full_ms) == {"call", "twice"}
     # At the same service, without a slow call
     for _ in range(100):
         number = shard.submit("look")
@@ -167,6 +179,67 @@ def test_slow_calls_keep_out_only_sagas_that_make_them() -> None:
     assert shard.submit("call") not in shard.told
 
 
+def submit_many(shard: Shard, name: str, count: int) -> None:
+    for _ in range(count):
+        shard.submit(name)
+
+
+def at_two_services(shard: Shard) -> None:
+    submit_many(shard, "abroad", OUTSIDE_MAX)
+    submit_many(shard, "call", OUTSIDE_MAX - 1)
+
+
+def in_two_steps(shard: Shard) -> None:
+    submit_many(shard, "twice", OUTSIDE_MAX // 2)
+
+
+def after_the_commit(shard: Shard) -> None:
+    for _ in range(OUTSIDE_MAX):
+        shard.submit("receipt")
+        shard.say(shard.sent.pop()[1], Status.YES)
+        (commit,) = [sent for sent in shard.sent if sent[1].kind is Kind.COMMIT]
+        shard.sent.remove(commit)
+        shard.say(commit[1], Status.ACK)
+
+
+def in_rollbacks(shard: Shard) -> None:
+    for _ in range(OUTSIDE_MAX):
+        shard.submit("call", duration_ms=100)
+    shard.sent.clear()
+    shard.wait(100)
+
+
+def after_a_recovery(shard: Shard) -> None:
+    aborted = [stored_transaction(n, Decision.ABORT, saga="call") for n in range(OUTSIDE_MAX)]
+    shard.take(shard.core.take_partitions({5: 2}, aborted, shard.now_ms))
+
+
+@pytest.mark.parametrize(
+    ("send", "kind", "kept_out"),
+    [
+        (at_two_services, Kind.PREPARE, {"abroad"}),
+        (in_two_steps, Kind.PREPARE, {"call", "twice"}),
+        (after_the_commit, Kind.PERFORM, {"receipt"}),
+        (in_rollbacks, Kind.ROLLBACK, {"call", "twice"}),
+        (after_a_recovery, Kind.ROLLBACK, {"call", "twice"}),
+    ],
+)
+def test_every_slow_call_counts_for_its_operation_at_its_service(
+    send: Callable[[Shard], None], kind: Kind, kept_out: set[str]
+) -> None:
+    shard = Shard()
+    send(shard)
+    slow = [command for _, command in shard.sent]
+    assert {command.kind for command in slow} == {kind}
+    for command in slow:
+        shard.say(command, Status.WORKING, 1)
+    assert set(shard.core.full_ms) == kept_out
+    for name in kept_out:
+        assert "wait for calls to the outside" in shard.told[shard.submit(name)].message
+    shard.say(slow[0], Status.YES if kind is Kind.PREPARE else Status.ACK)
+    assert shard.core.full_ms == {}
+
+
 def test_failing_calls_keep_out_only_sagas_that_make_them() -> None:
     """The calls fail: steps are tried until their deadline, and their rollbacks after it."""
     shard = Shard()
@@ -176,7 +249,7 @@ def test_failing_calls_keep_out_only_sagas_that_make_them() -> None:
         for _, command in shard.sent[:]:
             if command.kind is kind:
                 shard.say(command, Status.ERROR, 1, "E_SERVICE_ERROR")
-        assert set(shard.core.full_ms) == {"call"}
+        assert set(shard.core.full_ms) == {"call", "twice"}
         assert shard.told[shard.submit("call")].code == "E_OVERLOADED"
         assert shard.submit("look") not in shard.told
         shard.say(shard.sent[-1][1], Status.YES)
