@@ -255,11 +255,51 @@ class Lazy(Part):
         self.rows = 3
 
 
+@dataclass
+class WithFields(Part):
+    rows: int = 3
+
+
+class Connected:
+    def __init__(self) -> None:
+        self.connection = object()
+
+
+class AfterMixin(Connected, Part):
+    pass
+
+
+class BelowLazy(Lazy):
+    def __init__(self) -> None:
+        super().__init__()
+        self.seats = 30
+
+
+class WithoutCall(Part):
+    def __init__(self) -> None:
+        super().__init__  # noqa: B018 - the mistake
+
+
+class ReturnsEarly(Part):
+    def __init__(self, address: str = "") -> None:
+        if not address:
+            return
+        super().__init__()
+
+
+@pytest.mark.parametrize(
+    "kind", [Lazy, WithFields, AfterMixin, BelowLazy, WithoutCall, ReturnsEarly]
+)
+def test_a_service_whose_init_does_not_reach_that_of_service_is_refused(kind):
+    error = refusal(lambda: App(services=[kind()], sagas=[]))
+    assert error.code == ErrorCode.SERVICE_DEFINITION
+    assert f"{kind.__name__}: __init__ must call super().__init__()" in error.message
+
+
 @pytest.mark.parametrize(
     ("make", "remedy"),
     [
         (lambda: App(services=[Part], sagas=[]), "write Part(...)"),
-        (lambda: App(services=[Lazy()], sagas=[]), "Lazy: __init__ must call super().__init__()"),
         (lambda: App(services=Part(), sagas=[]), "services=[...]"),
         (lambda: App(services=[Part(), "part"], sagas=[]), "services has a str"),
         (lambda: App(services=[made], sagas=[]), "function made: call it"),
