@@ -10,13 +10,15 @@ import contextlib
 import errno
 import itertools
 import random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+import apsw
 import pytest
 
-from chaos.disk_story import Lives, LostError, log_story, states_of, store_story
+from chaos.disk_story import FOLD_PAGES, Lives, LostError, log_story, states_of, store_story
 from raytx.orchestrator.storage.sqlite.checkpoint import WriteAheadLog
-from raytx.orchestrator.testing.disk.simulated_disk import Crashed
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, WAL_PAGES
+from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedFiles
 from unit.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
@@ -31,6 +33,7 @@ STORIES = {"log": log_story(3, STEPS), "service": store_story(3, STEPS)}
 STATES = {name: states_of(story) for name, story in STORIES.items()}
 SYNCS = 8
 SEEDS = 6
+SQLITE_DEFAULT_PAGES = 1_000
 
 
 class Reader:
@@ -107,18 +110,53 @@ def fail_every_checkpoint(name: str, place: Path, *, reads: bool) -> int:
     return failed
 
 
+def real_automatic_pages(place: Path) -> int:
+    """After how many pages a real connection makes a checkpoint by itself; 0: never."""
+    path = place / "real.sqlite"
+    path.touch()
+    with contextlib.closing(REAL_FILES.connect(path, "rw")) as connection:
+        return connection.execute("PRAGMA wal_autocheckpoint").fetchone()[0]
+
+
+def checkpoint_automatically(monkeypatch: pytest.MonkeyPatch, real_pages: int) -> None:
+    """Have simulated connections do what `wal_autocheckpoint` does, scaled to the short logs.
+
+    The pragma itself would not do: APSW raises the error of a sync that SQLite ignores.
+    """
+    connect = SimulatedFiles.connect
+
+    def after_commit(connection: apsw.Connection, _name: str, pages: int) -> int:
+        if 0 < real_pages * FOLD_PAGES <= pages * WAL_PAGES:
+            with contextlib.suppress(apsw.Error):
+                connection.wal_checkpoint()
+        return apsw.SQLITE_OK
+
+    def connect_with_hook(*arguments: Any) -> Any:
+        simulated: Any = connect(*arguments)
+        simulated._connection.set_wal_hook(after_commit)
+        return simulated
+
+    monkeypatch.setattr(SimulatedFiles, "connect", connect_with_hook)
+
+
 @pytest.mark.parametrize("reads", [True, False], ids=["beside a reader", "alone"])
 @pytest.mark.parametrize("name", list(STORIES))
 def test_a_failed_checkpoint_and_a_power_loss_lose_nothing(
-    name: str, reads: bool, tmp_path: Path
+    name: str, reads: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    checkpoint_automatically(monkeypatch, real_automatic_pages(tmp_path))
     assert fail_every_checkpoint(name, tmp_path, reads=reads) > 4 * SEEDS
+
+
+def test_automatic_checkpoints_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    checkpoint_automatically(monkeypatch, SQLITE_DEFAULT_PAGES)
+    with pytest.raises(LostError):
+        fail_every_checkpoint("log", tmp_path, reads=True)
 
 
 def test_a_checkpoint_whose_failure_is_ignored_is_caught(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite's automatic checkpoint ignores it."""
     checkpoint = WriteAheadLog.checkpoint
 
     def ignoring(log: WriteAheadLog) -> None:
