@@ -93,7 +93,8 @@ def app_for(workload: str, data: Path, chosen: str | None) -> str:
 
 
 def _traced(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
-    if len(trace.baskets) < plan.processes > 1:
+    trace.check_has_orders()
+    if len(trace.baskets) < plan.processes:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
             f"--processes: {plan.processes} cannot share the {len(trace.baskets)} orders "

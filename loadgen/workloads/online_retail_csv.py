@@ -80,6 +80,17 @@ class Skipped(StrEnum):
     BAD_ROW = "bad_row"
 
 
+_ROWS_OF: Final[Mapping[str, str]] = {
+    Skipped.CREDIT_NOTE: "of credit notes",
+    Skipped.OTHER_INVOICE: "whose InvoiceNo is not a number of at most 12 digits",
+    Skipped.QUANTITY_NOT_POSITIVE: "whose Quantity is not above 0",
+    Skipped.PRICE_NOT_POSITIVE: "whose UnitPrice is not above 0",
+    Skipped.NOT_A_PRODUCT: "whose StockCode is not five digits and at most two letters",
+    Skipped.NO_CUSTOMER: "without a CustomerID",
+    Skipped.BAD_ROW: "that cannot be parsed",
+}
+
+
 @dataclass(frozen=True, slots=True)
 class CreditNote:
     """Returned goods; `after` is the number of orders before it; quantities are positive."""
@@ -105,6 +116,23 @@ class Trace:
         """Return the number of rows read, those left out by reason, and the first bad ones."""
         skipped = {str(reason): rows for reason, rows in self.skipped.most_common()}
         return {"read": self.rows, "skipped": skipped, "bad": self.bad}
+
+    def check_has_orders(self) -> None:
+        """Refuse a trace without an order (E_INVALID_INPUT), and name why its rows are left out."""
+        if len(self.baskets):
+            return
+        causes = "; ".join(
+            f"{rows:,} {_ROWS_OF[reason]}"
+            + (f", such as {self.bad[0]}" if reason == Skipped.BAD_ROW else "")
+            for reason, rows in self.skipped.most_common()
+        )
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"trace: it has no order that can be placed, since all {self.rows:,} rows are left "
+            f"out: {causes}. Change these cells, or choose another column by --column"
+            if self.rows
+            else "trace: it has no rows below its header",
+        )
 
 
 class _BadRowError(Exception):

@@ -152,9 +152,7 @@ class Workload:
         stock_share: Decimal | None = None,
     ) -> None:
         if not len(baskets):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, "trace: it has no order that can be placed"
-            )
+            raise DefiniteError(ErrorCode.INVALID_INPUT, "there is no order to place")
         self.baskets, self.orders, self.run, self.matched = baskets, orders, run, returns
         self.round = len(baskets)
         self.demand = baskets.demand(orders)

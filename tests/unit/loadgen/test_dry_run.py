@@ -55,6 +55,30 @@ def test_it_tells_what_would_be_placed_and_what_is_left_out(tmp_path):
     }
 
 
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        ("INV-7;10002;4;2;14001", "2 rows are left out: 2 whose InvoiceNo is not a number"),
+        ("700 001;10002;4;2;14001", "2 whose InvoiceNo is not a number"),
+        ("C700001;10002;-4;2;14001", "2 of credit notes"),
+        ("700001;MUG-RED;4;2;14001", "2 whose StockCode is not five digits"),
+        ("700001;10002;-4;2;14001", "2 whose Quantity is not above 0"),
+        ("700001;10002;4;0;14001", "2 whose UnitPrice is not above 0"),
+        ("700001;10002;4;2;NULL", "2 without a CustomerID"),
+        ("700001;10002;four;2;14001", "2 that cannot be parsed, such as row 1 (line 2"),
+        ("700001;POST;1;2;14001\n700002;10002;4;2;", "two letters; 2 without a CustomerID"),
+        ("", "it has no rows below its header"),
+    ],
+)
+def test_a_trace_without_an_order_is_refused_with_the_cause(tmp_path, row, cause):
+    path = tmp_path / "orders.csv"
+    path.write_text(f"Invoice;StockCode;Quantity;Price;Customer ID\n{row}\n{row}\n")
+    ended = tell(tmp_path, "--trace", path, "--skip-bad", "--json")
+    error = json.loads(ended.stderr)["error"]
+    assert (ended.exit_code, error["code"]) == (2, "E_INVALID_INPUT")
+    assert cause in error["message"]
+
+
 def test_a_person_is_told_the_same(tmp_path):
     shown = tell(tmp_path, "--trace", orders(tmp_path), *SAID).stdout
     assert "nothing was placed" in shown

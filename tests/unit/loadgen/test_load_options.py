@@ -91,13 +91,6 @@ def test_a_trace_is_cut_or_repeated_to_the_orders_asked_for(tmp_path):
     assert prepare(plan(trace=trace, orders=7)).workload.demand.units == 14
 
 
-def test_a_trace_with_nothing_to_place_is_refused(tmp_path):
-    trace = tmp_path / "trace.csv"
-    trace.write_text(HEADER)
-    with pytest.raises(DefiniteError, match="no order"):
-        prepare(plan(trace=trace))
-
-
 def test_a_rate_makes_an_open_loop():
     assert parse_arrivals(None, None, 1) is None
     assert parse_arrivals(50.0, None, 3) == Arrivals(50.0, 10.0, 3)
