@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any
 
 from raytx.actors.runtime.actor import ServiceActor
@@ -102,8 +103,9 @@ class Service:
         try:
             return self._bound
         except AttributeError:
+            method = "__post_init__" if is_dataclass(self) else "__init__"
             raise definition_error(
-                type(self), "__init__", "must call super().__init__(), once self.name is set"
+                type(self), method, "must call super().__init__(), once self.name is set"
             ) from None
 
     @property

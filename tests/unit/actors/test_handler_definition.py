@@ -287,13 +287,25 @@ class ReturnsEarly(Part):
         super().__init__()
 
 
-@pytest.mark.parametrize(
-    "kind", [Lazy, WithFields, AfterMixin, BelowLazy, WithoutCall, ReturnsEarly]
-)
+@pytest.mark.parametrize("kind", [Lazy, AfterMixin, BelowLazy, WithoutCall, ReturnsEarly])
 def test_a_service_whose_init_does_not_reach_that_of_service_is_refused(kind):
     error = refusal(lambda: App(services=[kind()], sagas=[]))
     assert error.code == ErrorCode.SERVICE_DEFINITION
     assert f"{kind.__name__}: __init__ must call super().__init__()" in error.message
+
+
+def test_the_refusal_of_a_dataclass_names_what_works_there():
+    error = refusal(lambda: App(services=[WithFields()], sagas=[]))
+    assert "WithFields: __post_init__ must call super().__init__()" in error.message
+
+    @dataclass
+    class Corrected(Part):
+        rows: int = 3
+
+        def __post_init__(self) -> None:
+            super().__init__()
+
+    assert Corrected().bound.keys() == Part().bound.keys()
 
 
 @pytest.mark.parametrize(
