@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from typer.testing import CliRunner
 
@@ -28,6 +30,7 @@ from raytx.orchestrator.core.records import (
     Parked,
     TakeRequest,
 )
+from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
@@ -43,7 +46,7 @@ def data(tmp_path: Path) -> Path:
     """An undecided transaction, one with a parked step and an action on it, a paused service."""
     directory = DataDirectory(tmp_path / "data")
     directory.prepare()
-    directory.create_stores(shop.by_service)
+    directory.create_stores(())
     with closing(LogStore(SqliteLogTables(directory.log_path, "run"), "run", 10**12)) as store:
         store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW_MS)
         records = [
@@ -239,6 +242,73 @@ def test_wrong_arguments_are_named(data: Path, call: Any, said: str) -> None:
     with pytest.raises(DefiniteError, match=said):
         call(Operator(client))
     assert client.acts == []
+
+
+@pytest.fixture
+def pausing(data: Path) -> Iterator[Operator]:
+    """An operator whose pauses reach the log; a saga and a service of an earlier app are paused."""
+    tables = SqliteLogTables(DataDirectory(data).log_path, "run")
+    with closing(LogStore(tables, "run", 10**12)) as store:
+        for removed in ({"saga": "gift_wrap"}, {"service": "fax"}):
+            store.pause(Act("", ActKind.PAUSE, "bob", "retired", NOW_MS, **removed), NOW_MS)
+
+        def ask(calls: list[tuple[str, str, bytes]], _timeout_s: float) -> list[bytes]:
+            ((_, method, payload),) = calls
+            if method != "pause":
+                return [b""]
+            act = msgspec.msgpack.decode(payload, type=Act)
+            return [msgspec.msgpack.encode(store.pause(act, NOW_MS))]
+
+        client = Client(data)
+        client.deployment.ask, client.deployment.settings = ask, Settings()
+        yield Operator(client)
+
+
+PAUSED = {"payment", "gift_wrap", "fax"}
+
+
+def paused(operator: Operator) -> set[str]:
+    return {one.saga or one.service for one in operator.pauses().paused}
+
+
+@pytest.mark.parametrize(
+    ("action", "typed", "changed"),
+    [
+        ("pause", {"service": "Shipping"}, {"shipping"}),
+        ("pause", {"saga": " PLACE_ORDER "}, {"place_order"}),
+        ("pause", {"service": "Payment"}, set()),
+        ("resume", {"service": "PAYMENT"}, {"payment"}),
+        ("resume", {"service": "inventory"}, set()),
+        ("resume", {"service": "fax"}, {"fax"}),
+        ("resume", {"saga": "Gift_Wrap"}, {"gift_wrap"}),
+    ],
+)
+def test_a_pause_begins_and_ends_under_the_name_that_was_meant(
+    pausing: Operator, action: str, typed: dict[str, str], changed: set[str]
+) -> None:
+    assert getattr(pausing, action)(**typed, who="ann", reason="why") is bool(changed)
+    assert paused(pausing) == PAUSED ^ changed
+
+
+@pytest.mark.parametrize(
+    ("action", "typed", "said"),
+    [
+        ("resume", {"service": "shipments"}, "service: no 'shipments' in this app"),
+        ("resume", {"service": "faxes"}, "did you mean fax?"),
+        ("resume", {"saga": "book_trip"}, "there are gift_wrap, open_books"),
+        ("resume", {"saga": "payment"}, "saga: no 'payment'"),
+        ("resume", {"service": ""}, "service: no ''"),
+        ("pause", {"saga": ""}, "saga: no ''"),
+        ("pause", {"saga": "gift_wrap"}, "saga: no 'gift_wrap'"),
+    ],
+)
+def test_an_unknown_name_changes_no_pause(
+    pausing: Operator, action: str, typed: dict[str, str], said: str
+) -> None:
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT") as caught:
+        getattr(pausing, action)(**typed, who="ann", reason="why")
+    assert said in caught.value.message
+    assert paused(pausing) == PAUSED
 
 
 def test_the_default_operator_is_the_user_on_this_host() -> None:
