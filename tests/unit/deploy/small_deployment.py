@@ -11,7 +11,7 @@ import asyncio
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,8 +25,10 @@ from raytx.orchestrator.core.messages import (
     OutcomeBatch,
     OutcomeMessage,
     OutcomeStatus,
+    SubmitRequest,
 )
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.runtime.input_fields import fields_of
@@ -43,24 +45,45 @@ APP = "raytx.actors.shop:app"
 
 
 class Shard:
-    """Answers for one shard, directly or by the gateway."""
+    """Answers for one shard, directly or by the gateway.
+
+    Attributes:
+        is_full: whether a submit is refused, given how many of its batch were admitted before it.
+        submitted: keys of the submits that were admitted.
+        refused: keys of the others.
+    """
 
     def __init__(self, *, answers_all: bool) -> None:
         self.answers_all = answers_all
+        self.is_full: Callable[[int], bool] = lambda _: False
         self.submitted: list[str] = []
+        self.refused: list[str] = []
         self.endpoint = Endpoint({"exchange": self.exchange})
 
     async def exchange(self, payload: bytes) -> bytes:
         batch = msgspec.msgpack.decode(payload, type=ClientBatch)
-        self.submitted += [one.key for one in batch.submits]
-        told = [
+        admitted, told = [], []
+        for one in batch.submits:
+            if self.is_full(len(admitted)):
+                self.refused.append(one.key)
+                told.append(overloaded(one))
+            else:
+                admitted.append(one)
+        self.submitted += [one.key for one in admitted]
+        told += [
             OutcomeMessage(one.number, "0" * 32, OutcomeStatus.COMMITTED)
-            for one in [*batch.submits, *batch.lookups]
+            for one in [*admitted, *batch.lookups]
             if self.answers_all or not one.key.startswith("wait")
         ]
         if not told:
             await asyncio.Event().wait()
         return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, told))
+
+
+def overloaded(submit: SubmitRequest) -> OutcomeMessage:
+    return OutcomeMessage(
+        submit.number, "", OutcomeStatus.REJECTED, code=ErrorCode.OVERLOADED, retry_after_ms=1
+    )
 
 
 class Ways:
