@@ -38,12 +38,19 @@ from raytx.orchestrator.cli.output import (
     EXIT_BAD,
     EXIT_UNREACHABLE,
     make_table,
+    print_note,
     print_result,
     report_errors,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.queries import LIMIT_MAX
+from raytx.orchestrator.transaction_log.names import (
+    correct_names,
+    deployed_names,
+    unknown_code_hint,
+)
+from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -389,6 +396,8 @@ def _act(
     from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
     with Client(attach(data)) as client:
+        if isinstance(selection, TransactionQuery) and selection.code:
+            _note_unknown_code(client.deployment.place, selection)
         act = getattr(Operator(client, timeout_s), name)
         if not dry_run and not confirmed:
             found = act(selection, who=who or default_operator(), reason=reason, dry_run=True)
@@ -402,6 +411,12 @@ def _act(
         results = act(selection, who=who or default_operator(), reason=reason, dry_run=dry_run)
     _print_results(results, as_json=as_json)
     return exit_code(results)
+
+
+def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
+    with closing(LogReader(place.read_log())) as log:
+        query = correct_names(query, log, lambda: deployed_names(place))
+        print_note(unknown_code_hint(query.code, log))
 
 
 def _change_pause(name: str, data: Path, timeout_s: float, **arguments: str | None) -> bool:

@@ -27,9 +27,13 @@ from raytx.orchestrator.cli.options import (
     build_query,
     existing,
 )
-from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, report_errors
+from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, report_errors
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.names import correct_names, deployed_names
+from raytx.orchestrator.transaction_log.names import (
+    correct_names,
+    deployed_names,
+    unknown_code_hint,
+)
 from raytx.orchestrator.transaction_log.reader import Change, LogFollower, LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -81,6 +85,7 @@ def watch(
         place = existing(data)
         with closing(LogReader(place.read_log())) as log:
             query = correct_names(query, log, lambda: deployed_names(place))
+            print_note(unknown_code_hint(query.code, log))
             transaction = transaction and log.identify(transaction, "ID")
         last: Change | None = None
         with LogFollower(place.read_log()) as follower, contextlib.suppress(KeyboardInterrupt):

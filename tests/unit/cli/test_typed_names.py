@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli.main import build_cli
+from raytx.orchestrator.cli.main import build_cli, parse_settings
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import (
     AppendRequest,
@@ -19,6 +20,7 @@ from raytx.orchestrator.core.records import (
     EpochRecord,
     TakeRequest,
 )
+from raytx.orchestrator.deploy.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
@@ -30,6 +32,7 @@ from raytx.orchestrator.transaction_log.names import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
+from unit.deploy.small_deployment import APP, SmallDeployment
 
 NOW = 1_741_435_200_000
 # A key that looks like an id
@@ -181,3 +184,57 @@ def test_commands_take_the_data_directory_from_the_environment(data: Path) -> No
     )
     assert run("acts", IDS[2][:12], RAYTX_DATA=str(data)).exit_code == 0
     assert "RAYTX_DATA" in run("list", "-h").stdout
+
+
+@pytest.fixture(scope="module")
+def running(data: Path) -> Iterator[Path]:
+    deployment = SmallDeployment(data)
+    yield data
+    deployment.stop()
+
+
+WITH_FILTERS = ["list", "watch --for 0.1", "retry --dry-run", "cancel", "cancel --yes --json"]
+
+
+@pytest.mark.parametrize("command", WITH_FILTERS)
+@pytest.mark.parametrize(
+    ("option", "exit_code", "told"),
+    [
+        ("--saga=place_orders", 2, "no 'place_orders' in this app; did you mean place_order?"),
+        ("--service=mailroom", 2, "no 'mailroom' in this app; there are inventory"),
+        ("--code=OUT_OF_STOK", 0, "has the code 'OUT_OF_STOK'; did you mean OUT_OF_STOCK?"),
+    ],
+)
+def test_every_command_with_filters_reports_an_unknown_name(
+    running: Path, command: str, option: str, exit_code: int, told: str
+) -> None:
+    result = run(*command.split(), option, "--data", running)
+    assert (result.exit_code, told in result.stderr) == (exit_code, True), result.stderr
+
+
+@pytest.mark.parametrize("command", WITH_FILTERS)
+def test_known_names_that_select_nothing_are_not_reported(running: Path, command: str) -> None:
+    filters = ["--saga", "Return_Items", "--service", "PAYMENT", "--code", "out_of_stock"]
+    result = run(*command.split(), *filters, "--data", running)
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("services", "told"),
+    [
+        (["Shipping"], "'Shipping' in this app; did you mean shipping?"),
+        (["notifications"], "'notifications' in this app; did you mean notification?"),
+        (["service-inventory"], "'service-inventory' in this app; did you mean inventory?"),
+        (["log"], "'log' in this app; there are inventory, notification, payment, shipping"),
+        (["payment", "open_books"], "'open_books' in this app; there are inventory"),
+    ],
+)
+def test_simulated_failures_of_an_unknown_service_are_refused_before_the_start(
+    tmp_path: Path, services: list[str], told: str
+) -> None:
+    faults = {name: {"decline": 0.5} for name in services}
+    # Not a directory, so that nothing can start
+    (tmp_path / "file").touch()
+    with pytest.raises(DefiniteError, match="E_CONFIG: faults: service: no ") as caught:
+        start_deployment(tmp_path / "file", APP, parse_settings([], {}, faults=faults))
+    assert told in caught.value.message
