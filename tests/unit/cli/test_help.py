@@ -1,11 +1,13 @@
-"""Every command's help says what it does, with an example that uses only what there is."""
+"""Every command's help says what it does, with a valid example; shells complete what is typed."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 import typer
+from typer.testing import CliRunner
 
 from raytx.loadgen.cli import cli
 
@@ -46,3 +48,55 @@ def test_a_wrong_example_is_found() -> None:
     assert wrong_example("top", "Shows it.", {"--once"}) == "no example"
     assert wrong_example("top", "Example: raytx top --twice", {"--once"}) == "unknown ['--twice']"
     assert wrong_example("top", "Example: raytx top --once", {"--once"}) == ""
+
+
+@pytest.mark.parametrize("name", ["", *sorted(COMMANDS)])
+def test_h_prints_the_help(name: str) -> None:
+    result = CliRunner().invoke(cli, [*name.split(), "-h"], prog_name="raytx")
+    assert (result.exit_code, f"Usage: raytx {name}" in result.stdout) == (0, True)
+
+
+def complete(shell: str, line: str) -> str:
+    """Call the command as the completion script of a shell does."""
+    variables = {
+        "_RAYTX_COMPLETE": f"complete_{shell}",
+        "COMP_WORDS": line,
+        "COMP_CWORD": str(line.count(" ")),
+        "_TYPER_COMPLETE_ARGS": line,
+        "_TYPER_COMPLETE_FISH_ACTION": "get-args",
+    }
+    return CliRunner().invoke(cli, prog_name="raytx", env=variables).stdout
+
+
+@pytest.mark.parametrize(
+    ("shell", "offer"), [("bash", r"^(\S+)$"), ("zsh", r'"([^" ]+)":'), ("fish", r"^(\S+)\t")]
+)
+@pytest.mark.parametrize(
+    ("line", "offered"),
+    [
+        ("raytx res", {"resolve", "resume"}),
+        ("raytx list --s", {"--state", "--saga", "--service", "--since"}),
+        ("raytx cancel --data orders --dr", {"--dry-run"}),
+        ("raytx up --no-", {"--no-dashboard"}),
+        ("raytx chaos --zom", {"--zombies"}),
+    ],
+)
+def test_a_shell_completes(shell: str, offer: str, line: str, offered: set[str]) -> None:
+    assert set(re.findall(offer, complete(shell, line), re.MULTILINE)) == offered
+
+
+@pytest.mark.parametrize(
+    ("shell", "script"),
+    [
+        ("bash", ".bash_completions/raytx.sh"),
+        ("zsh", ".zfunc/_raytx"),
+        ("fish", ".config/fish/completions/raytx.fish"),
+    ],
+)
+def test_completion_is_installed(
+    shell: str, script: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("shellingham.detect_shell", lambda: (shell, shell))
+    assert CliRunner().invoke(cli, ["--install-completion"], prog_name="raytx").exit_code == 0
+    assert f"_RAYTX_COMPLETE=complete_{shell}" in (tmp_path / script).read_text()
