@@ -118,9 +118,12 @@ def _fork_workers(listener: socket.socket) -> bool:
     """Fork a process for each request; returns True there, and False once this one must end."""
     # The kernel removes workers that have ended
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    # Not select(2): the listener has the number that it had in the parent, which may exceed 1,023
+    poll = select.poll()
+    for descriptor in (listener.fileno(), 0):
+        poll.register(descriptor, select.POLLIN)
     while True:
-        ready, _, _ = select.select([listener.fileno(), 0], [], [])
-        if 0 in ready:
+        if 0 in dict(poll.poll()):
             return False
         connection, _ = listener.accept()
         with connection:
