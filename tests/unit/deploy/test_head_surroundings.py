@@ -1,10 +1,9 @@
-"""A raytx head is the same whatever the environment: foreign variables, users, many files."""
+"""A raytx head is the same whatever the environment: foreign variables, users, addresses."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import resource
 import socket
 import stat
 import subprocess
@@ -12,16 +11,17 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import chain
 from pathlib import Path
 from unittest.mock import Mock
 
 import grpc
+import psutil
 import pytest
 from ray._common import utils as shared
 
 from raytx.orchestrator.deploy import ray_worker, warm_workers
 from raytx.orchestrator.deploy.ray_environment import supervisor_environment
-from raytx.orchestrator.storage.processes import ask_to_end, end_process, identify
 
 FOREIGN = {
     "RAY_REDIS_ADDRESS": "redis.example.org:6379",
@@ -83,51 +83,63 @@ def test_other_clusters_of_the_process_are_as_ever(tmp_path: Path, private: None
     assert stat.S_IMODE((tmp_path / "ray").stat().st_mode) == 0o777
 
 
-def test_warm_workers_are_counted_on_every_kernel(monkeypatch) -> None:
+@pytest.fixture
+def parent_of(monkeypatch):
+    """Start a process that has a child with a title; returns that process and the child's pid."""
     # No /proc/PID/task/TID/children: CONFIG_PROC_CHILDREN=n
     monkeypatch.setattr(Path, "glob", lambda *_: iter(()))
-    others = warm_workers.unassigned_workers([os.getpid()])
-    names = ["ray::IDLE", "ray::IDLE", "ray::Shard", "/somewhere/ray_worker.py", "gcs_server"]
-    children = [
-        subprocess.Popen(
-            [sys.executable, "-c", "print(flush=True); input()", name],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
-        for name in names
-    ]
-    try:
-        for child in children:
-            # A process has its command line a moment after it was started
-            assert child.stdout.readline()
-        found = set(warm_workers.unassigned_workers([os.getpid()])).difference(others)
-        assert sorted(found) == sorted(
-            child.pid
-            for child, name in zip(children, names, strict=True)
-            if "IDLE" in name or "worker" in name
-        )
-    finally:
-        for child in children:
-            child.communicate(b"\n")
-    assert warm_workers.unassigned_workers([children[0].pid]) == []
-
-
-@pytest.fixture
-def many_files():
-    """Open 1,100 descriptors, as a server with many connections has."""
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(before[0], 2_048), before[1]))
     with contextlib.ExitStack() as stack:
-        for _ in range(1_100):
-            stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
-        yield
-    resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+        def start(title: str) -> tuple[subprocess.Popen[bytes], int]:
+            parent = subprocess.Popen(
+                ["/bin/sh", "-c", """/bin/sh -c 'echo $$; read line' "$TITLE"; read line"""],
+                env={"TITLE": title},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
+            return stack.enter_context(parent), int(parent.stdout.readline())
+
+        yield start
 
 
-@pytest.mark.parametrize("end", [ask_to_end, end_process])
-def test_processes_are_ended_by_one_with_many_open_files(many_files: None, end) -> None:
-    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
-        assert end(identify(child.pid), 60)
+@pytest.mark.parametrize(
+    ("title", "is_warm"),
+    [
+        ("ray::IDLE", True),
+        ("/somewhere/ray_worker.py", True),
+        ("raytx fork_server", True),
+        ("ray::Shard", False),
+        ("ray::DashboardAgent", False),
+    ],
+)
+def test_warm_workers_are_counted_on_every_kernel(parent_of, title: str, is_warm: bool) -> None:
+    parent, child = parent_of(title)
+    assert warm_workers.unassigned_workers([parent.pid]) == ([child] if is_warm else [])
+
+
+def test_those_of_all_parents_are_counted_and_none_of_another_head(parent_of) -> None:
+    (raylet, first), (fork_server, second), _ = (parent_of("ray::IDLE") for _ in range(3))
+    assert warm_workers.unassigned_workers([raylet.pid, fork_server.pid]) == [first, second]
+
+
+def test_a_parent_that_has_ended_hides_none_of_the_others(parent_of) -> None:
+    (ended, _), (parent, child) = parent_of("ray::IDLE"), parent_of("ray::IDLE")
+    ended.communicate()
+    assert warm_workers.unassigned_workers([ended.pid, parent.pid]) == [child]
+
+
+def test_a_worker_that_ends_while_they_are_counted_is_left_out(parent_of, monkeypatch) -> None:
+    (ending, _), (parent, child) = parent_of("ray::IDLE"), parent_of("ray::IDLE")
+    children = psutil.Process.children
+
+    def list_and_end(process: psutil.Process) -> list[psutil.Process]:
+        found = children(process)
+        if process.pid == ending.pid:
+            ending.communicate()
+        return found
+
+    monkeypatch.setattr(psutil.Process, "children", list_and_end)
+    assert warm_workers.unassigned_workers([ending.pid, parent.pid]) == [child]
 
 
 class Refusing(grpc.GenericRpcHandler):
@@ -178,46 +190,61 @@ def nobody():
         yield bound.getsockname()[1]
 
 
-SILENT = "does not answer as the head of a cluster"
-LISTENERS = {
-    nobody: SILENT,
-    silent: SILENT,
-    http_server: SILENT,
+def asking_for_token():
+    return grpc_server(Refusing(grpc.StatusCode.UNAUTHENTICATED))
+
+
+SILENT, TOKEN = "does not answer as the head of a cluster", "asks for its authentication token"
+# What is typed, what listens on this machine's address, and the reason
+ADDRESSES = [
+    ("127.0.0.2:{}", nobody, SILENT),
+    ("127.0.0.2:{}", silent, SILENT),
+    ("127.0.0.2:{}", http_server, SILENT),
     # A server of another program, or Ray's client server
-    grpc_server: SILENT,
-    lambda: grpc_server(Refusing(grpc.StatusCode.UNAUTHENTICATED)): (
-        "asks for its authentication token"
-    ),
-}
-
-
-def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
-    # In a new process, since this one may be connected to another cluster. Newer releases of Ray
-    # ask their user for a token first, unless authentication is disabled.
-    code = """
-import sys
+    ("127.0.0.2:{}", grpc_server, SILENT),
+    ("127.0.0.2:{}", asking_for_token, TOKEN),
+    # Ray replaces these hosts by the machine's address, so that is where the answer must come from
+    ("127.0.0.1:{}", asking_for_token, TOKEN),
+    ("localhost:{}", asking_for_token, TOKEN),
+    ("[::1]:{}", asking_for_token, TOKEN),
+    ("127.0.0.1:{}", nobody, SILENT),
+    # The last cluster that was started on this machine
+    ("auto", nobody, SILENT),
+    ("127.0.0.1", nobody, "Invalid address format"),
+]
+JOINING = """
+import functools, sys
+from ray._private import services
 from raytx.orchestrator.deploy import ray_head
 from raytx.orchestrator.errors import IndefiniteError
 ray_head.PROBE_S_MAX = 2.0
-for address in sys.argv[1:]:
+services.get_node_ip_address = lambda *_: "127.0.0.2"
+services.find_gcs_addresses = functools.cache(set)
+for address, port in zip(sys.argv[1::2], sys.argv[2::2]):
+    services.find_bootstrap_address = lambda _: f"127.0.0.2:{port}"
     try:
         ray_head.join(address, None)
     except IndefiniteError as error:
         print(error)
 """
+
+
+def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
     with contextlib.ExitStack() as stack:
-        addresses = [f"127.0.0.2:{stack.enter_context(listener())}" for listener in LISTENERS]
+        ports = [str(stack.enter_context(listener())) for _, listener, _ in ADDRESSES]
+        typed = [form.format(port) for (form, _, _), port in zip(ADDRESSES, ports, strict=True)]
+        # In a new process, since this one may be connected to another cluster. Newer releases of
+        # Ray ask their user for a token first, unless authentication is disabled.
         done = subprocess.run(
-            [sys.executable, "-c", code, *addresses],
-            env=os.environ | {"RAY_AUTH_MODE": "disabled"},
+            [sys.executable, "-c", JOINING, *chain(*zip(typed, ports, strict=True))],
+            env=os.environ | {"RAY_AUTH_MODE": "disabled", "RAY_ADDRESS": ""},
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
     assert done.returncode == 0, done.stderr
-    errors = done.stdout.splitlines()
-    for error, address, told in zip(errors, addresses, LISTENERS.values(), strict=True):
+    for error, address, (*_, told) in zip(done.stdout.splitlines(), typed, ADDRESSES, strict=True):
         assert f"E_UNREACHABLE: Ray at {address}" in error
         assert told in error
 

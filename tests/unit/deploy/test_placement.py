@@ -2,47 +2,55 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import ray
 
+from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.deploy import deployment, ray_head
+from raytx.orchestrator.deploy import deployment
+from raytx.orchestrator.deploy.attachment import actor_names
 from raytx.orchestrator.deploy.ray_head import Head
 from raytx.orchestrator.shard.actor import Shard
+from raytx.orchestrator.storage.data_directory import DataDirectory
 
 JOINED = Head("10.0.0.7:6379", own=False)
 
 
-@pytest.fixture
-def raylet(monkeypatch):
-    """Return this machine's n-th raylet: after each death the node id is new."""
-
-    def started(number: int) -> None:
-        node = f"{number:056x}"
-        monkeypatch.setattr(
-            ray_head.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: node)
-        )
-        monkeypatch.setattr(
-            ray_head.ray,
-            "nodes",
-            lambda: [
-                {"NodeID": "other", "NodeManagerAddress": "10.0.0.8"},
-                {"NodeID": node, "NodeManagerAddress": "10.0.0.7"},
-            ],
-        )
-
-    return started
+def node(name: str, address: str = "10.0.0.7", *, alive: bool = True) -> dict[str, Any]:
+    return {"NodeID": name, "NodeManagerAddress": address, "Alive": alive}
 
 
-def test_an_actor_belongs_to_a_machine_and_not_to_one_life_of_its_raylet(raylet) -> None:
-    launch = deployment._Launch("shard-0", Shard, None)
-    found = []
-    for number in (1, 2):
-        raylet(number)
-        found.append(deployment._placement(launch, Settings(), JOINED))
-    assert found[0] == found[1]
-    assert list(found[0]["resources"]) == ["node:10.0.0.7"]
+# This process has joined by the node "own"; a node's id is new after each death of its raylet
+CLUSTERS = {
+    "one machine": [node("own")],
+    "a worker beside the head": [node("head", "10.0.0.1"), node("own"), node("third", "10.0.0.8")],
+    "the raylet has died before": [node("before", alive=False), node("own")],
+    "the machine had another address": [node("before", "10.0.0.70", alive=False), node("own")],
+    "two raylets on the machine": [node("second"), node("own")],
+}
+
+
+@pytest.mark.parametrize("nodes", CLUSTERS.values(), ids=CLUSTERS)
+def test_an_actor_belongs_to_a_machine_and_not_to_one_life_of_its_raylet(
+    nodes: list[dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remote = Mock()
+    monkeypatch.setattr(ray, "remote", lambda _: remote)
+    monkeypatch.setattr(ray, "nodes", lambda: nodes)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(get_node_id=lambda: "own"))
+    record = deployment.new_record(
+        "log", shop, "raytx.actors.shop:app", Settings(shards=3), deployment.Supervision()
+    )
+    deployment.Launcher(DataDirectory(tmp_path), record, shop, JOINED).create_all(lambda _: None)
+    created = [call.kwargs for call in remote.options.call_args_list]
+    assert {one["name"]: list(one.get("resources", {})) for one in created} == {
+        name: ["node:10.0.0.7"] for name in actor_names(record)
+    }
+    assert not any("scheduling_strategy" in one for one in created)
 
 
 @pytest.mark.parametrize(
