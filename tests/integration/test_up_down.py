@@ -18,6 +18,7 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from typer.testing import CliRunner
 
@@ -25,9 +26,11 @@ from raytx.actors.shop import app as shop
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
+from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.deploy.warm_workers import PERIOD_S, WARM_WORKERS
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import end_process, is_alive
+from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
 UP_S_MAX = 120.0
@@ -88,6 +91,8 @@ def hostile(address: str) -> dict[str, str]:
         "RAY_TMPDIR": "/nowhere",
         "RAY_RUNTIME_ENV_HOOK": "their.hook",
         "RAY_OVERRIDE_RESOURCES": '{"CPU": 0}',
+        "RAY_memory_monitor_refresh_ms": "250",
+        "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "1",
         "http_proxy": f"http://{address}",
         "HTTPS_PROXY": f"http://{address}",
     }
@@ -169,8 +174,7 @@ def test_up_status_submit_cancel(raytx):
     assert raytx.json("audit")["units_sold"] == 2
 
 
-def test_the_head_is_private_on_loopback_and_deaf_to_its_surroundings(record):
-    assert ipaddress.ip_address(record.address.rpartition(":")[0]).is_loopback
+def test_the_head_is_private_and_deaf_to_its_surroundings(record):
     head = Path(record.temp_dir)
     (session,) = head.glob("session_2*")
     assert {
@@ -180,6 +184,29 @@ def test_the_head_is_private_on_loopback_and_deaf_to_its_surroundings(record):
     processes = [one for found in processes_of_head(head) if (one := read_proc(found, "environ"))]
     assert len(processes) > 3
     assert not any(b"RAY_REDIS_ADDRESS" in one or b"their.hook" in one for one in processes)
+
+
+def test_the_head_has_no_memory_monitor_and_copies_nothing_under_uv(record):
+    log = Path(record.temp_dir, "session_latest", "logs", "raylet.out").read_text()
+    assert "MemoryMonitor disabled" in log
+    # Ray reads this when it is imported, so the supervisor must have it from its start
+    assert b"RAY_ENABLE_UV_RUN_RUNTIME_ENV=0" in read_proc(record.owner, "environ").split(b"\0")
+
+
+def hosts_of(pid):
+    """Return the addresses that a process listens on or is connected by."""
+    ends = [end for one in psutil.Process(pid).net_connections() for end in (one.laddr, one.raddr)]
+    return {ipaddress.ip_address(end.ip.removeprefix("::ffff:")) for end in ends if end}
+
+
+def test_no_process_depends_on_the_address_of_the_machine(raytx, record):
+    assert is_loopback(record.address.rpartition(":")[0])
+    (agents,) = json.loads((raytx.data / TARGETS).read_text())
+    assert {is_loopback(one.rpartition(":")[0]) for one in agents["targets"]} == {True}
+    actors = {actor["name"]: actor["pid"] for actor in raytx.json("status")["actors"]}
+    for name, pid in (record.servers | actors | {"supervisor": record.owner.pid}).items():
+        # Ray's servers listen on all addresses, whichever the machine has
+        assert {one.is_loopback or one.is_unspecified for one in hosts_of(pid)} == {True}, name
 
 
 def idle_workers(record):
