@@ -138,7 +138,8 @@ def test_actors_import_what_was_deployed(tmp_path: Path, name: str) -> None:
     assert code.changed() == []
     for file in project.rglob("*"):
         if file.is_file() and file.suffix != ".pyc":
-            file.write_text(file.read_text().replace("old", "new"))
+            # Of another length, or Python would take the bytecode of the same second for current
+            file.write_text(file.read_text().replace("old", "newer"))
     assert seen(tmp_path / "data", code, expression, *entries) == "old"
     assert code.changed()
     assert deploy(tmp_path / "data", app, *entries).digest != code.digest

@@ -86,14 +86,15 @@ def test_a_keeper_takes_new_code_only_when_it_is_asked_to(
     first = directory.running()
     assert first is not None
     assert first.namespace == "old"
-    shop.write_text(APP.replace("old", "new"))
+    # Of another length, or Python would take the bytecode of the same second for current
+    shop.write_text(APP.replace("old", "newer"))
     os.kill(first.servers["head"], signal.SIGKILL)
     second = next_run(directory, first)
     assert (second.namespace, second.code, second.owner) == ("old", first.code, first.owner)
 
     third = reload_code(directory)
     assert third is not None
-    assert (third.namespace, third.owner, third.keeper) == ("new", first.owner, True)
+    assert (third.namespace, third.owner, third.keeper) == ("newer", first.owner, True)
     # A new file that is not code changes nothing
     shop.with_name("letter.txt").touch()
     assert reload_code(directory) is None
