@@ -299,6 +299,9 @@ class Connection:
 
         Call it on the event loop.
         """
+        # A connection to a new run may open while this one closes
+        if self._closed:
+            return
         before, self._shards, self._waiting_max = self._clients, shards, waiting_max
         operations = [operation for caller in before for operation in caller.operations]
         self._clients = [self._make_client(shard) for shard in range(shards)]
@@ -340,6 +343,11 @@ class Connection:
         await asyncio.gather(*(caller.close() for caller in self._clients), *self._closing)
         await self.queries.close()
         released = False if self._release is None else await self._release()
+        # Closing the event loop would wait for ever for a connection that is being made
+        while left := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in left:
+                task.cancel()
+            await asyncio.wait(left)
         # Connections close in the event loop's next turn
         await asyncio.sleep(0)
         return released

@@ -150,11 +150,15 @@ class GatewayTransport:
         """Have an embedded deployment stay for as long as this connection is open."""
         self._presence = asyncio.get_running_loop().create_task(session.call("stay", os.getpid()))
         self._presence.add_done_callback(_retrieve_exception)
-        # Let the task send its request first
-        await asyncio.sleep(0)
-        # The gateway answers this after it has accepted or refused the other request
-        await session.call("users", 0)
-        await asyncio.sleep(0)
+        try:
+            # Let the task send its request first
+            await asyncio.sleep(0)
+            # The gateway answers this after it has accepted or refused the other request
+            await session.call("users", 0)
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            session.end()
+            raise
         if self._presence.done():
             session.end()
             raise _unreachable(f"the deployment on {self._place.data} is about to end")

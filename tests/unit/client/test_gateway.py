@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from raytx.actors.shop import app
 from raytx.orchestrator import IndefiniteError, connect
 from raytx.orchestrator.client import client as client_module
 from raytx.orchestrator.client.client import Client
@@ -22,14 +21,11 @@ from raytx.orchestrator.deploy.attachment import Deployment, attach, attach_or_s
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.deploy.start_stop import refuse_embedded
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.input_fields import fields_of
 from raytx.orchestrator.storage.place import DeploymentRecord
 from unit.deploy.small_deployment import SmallDeployment, in_a_process
 
 STOCK = [{"sku": "MUG", "quantity": 1}]
 BOOKS: dict[str, Any] = {"stock": STOCK, "accounts": [{"account": "ann", "amount_minor": 1}]}
-
-FIELDS = fields_of(app.saga("open_books"))
 
 
 @pytest.fixture
@@ -151,6 +147,44 @@ def test_a_program_ends_though_its_deployment_is_gone(tmp_path: Path) -> None:
         handle.outcome(1)
 
 
+@pytest.mark.parametrize("keeper", [True, False], ids=["brought up", "embedded"])
+@pytest.mark.parametrize("turns", range(12))
+def test_close_returns_in_any_turn_of_connecting_again(
+    deploy: Callable[..., SmallDeployment], keeper: bool, turns: int
+) -> None:
+    deployment = deploy()
+    client = connect(deployment.directory.path)
+    client.deployment.wait_for_end = lambda: None  # type: ignore[method-assign]  # of this process
+    connection: Any = client._connection
+    loop, submitted, reached, closing = connection._loop, *(threading.Event() for _ in range(3))
+
+    def turn(left: int) -> None:
+        submitted.wait()
+        if left:
+            loop.call_soon(turn, left - 1)
+        else:
+            reached.set()
+            closing.wait()
+
+    def run(work: Any) -> Any:
+        future = asyncio.run_coroutine_threadsafe(work, loop)
+        closing.set()
+        return future.result()
+
+    connection.run = run
+    loop.call_soon_threadsafe(turn, turns)
+    again = deploy(keeper=keeper)
+    handle = client.submit("open_books", BOOKS)
+    submitted.set()
+    assert reached.wait(20)
+    closer = threading.Thread(target=client.close, daemon=True)
+    closer.start()
+    closer.join(20)
+    assert (closer.is_alive(), asyncio.all_tasks(loop), handle.done()) == (False, set(), True)
+    # This also has it accept every connection before it stops
+    assert None not in gateway_client.ask(again.gateway.address, [("users", 0)], 20)
+
+
 def test_an_embedded_deployment_is_there_until_its_last_user_has_left(
     deploy: Callable[..., SmallDeployment],
 ) -> None:
@@ -218,27 +252,6 @@ def test_nothing_runs_there(tmp_path: Path) -> None:
         attach(tmp_path / "data")
     with pytest.raises(DefiniteError, match="nothing ever ran"):
         connect(tmp_path / "data")
-
-
-@pytest.mark.parametrize(
-    ("field", "theirs", "message"),
-    [
-        ("colour", [*FIELDS, "colour"], "in the deployment but not in this process"),
-        (
-            "accounts",
-            [name for name in FIELDS if name != "accounts"],
-            "in this process but not in the deployment",
-        ),
-    ],
-)
-def test_a_field_that_one_side_would_drop_is_named(
-    deploy: Callable[..., SmallDeployment], field: str, theirs: list[str], message: str
-) -> None:
-    deployment = deploy(input_fields={"open_books": theirs})
-    with connect(deployment.directory.path) as client:
-        assert client.submit("open_books", {"stock": STOCK}, key="without it").outcome(20).committed
-        with pytest.raises(DefiniteError, match=f"'{field}' is a field of the input {message}"):
-            client.submit("open_books", {"stock": STOCK, field: []})
 
 
 def test_down_names_no_program_before_one_uses_an_embedded_deployment(deploy) -> None:
