@@ -62,8 +62,8 @@ class Client:
         self._sagas: dict[str, Saga] = {}
         # For sagas whose input differs from the deployment's, by name
         self._checks: dict[str, FieldCheck] = {}
-        # The run of the deployment that both belong to
-        self._run = deployment.run
+        # The deployment's input fields that both belong to
+        self._fields: dict[str, list[str]] = {}
         self._connection: Connection | InheritedConnection = open_connection(deployment)
         _CLIENTS.add(self)
 
@@ -119,7 +119,7 @@ class Client:
         """
         name = saga.name if isinstance(saga, Saga) else saga
         definition = self._sagas.get(name) if isinstance(name, str) else None
-        if definition is None or self._run != self.deployment.run:
+        if definition is None or self._fields is not self.deployment.input_fields:
             definition = self._look_up(name)
         key = uuid.uuid4().hex if key is None else _checked_key(key)
         if deadline_ms is not None:
@@ -140,7 +140,7 @@ class Client:
             handle.settle(None, refusal)
             return handle
         if self._checks and name in self._checks:
-            self._checks[name].check(data)
+            self._check_fields(name, data)
         payload = _encoded(definition, data)
         return self._connection.request(
             key,
@@ -270,12 +270,22 @@ class Client:
 
     def _look_up(self, name: str) -> Saga:
         saga = self.deployment.app.saga(name)
-        if self._run != self.deployment.run:
-            self._run, self._sagas, self._checks = self.deployment.run, {}, {}
-        if check := FieldCheck(saga, self.deployment.input_fields.get(name, [])):
+        fields = self.deployment.current_input_fields()
+        if fields != self._fields:
+            self._sagas, self._checks = {}, {}
+        self._fields = fields
+        if name not in self._sagas and (check := FieldCheck(saga, fields.get(name, []))):
             self._checks[name] = check
         self._sagas[name] = saga
         return saga
+
+    def _check_fields(self, name: str, data: BaseModel | dict[str, Any]) -> None:
+        try:
+            self._checks[name].check(data)
+        except DefiniteError:
+            # Nothing is sent, so no connection would tell of the reload that the error asks for
+            self.deployment.forget_input_fields()
+            raise
 
     def _place_in_trace(self, traceparent: str | None) -> str:
         if traceparent is None:

@@ -95,7 +95,12 @@ def open_connection(deployment: Deployment) -> Connection:
         return await gateway.leave()
 
     gateway = GatewayTransport(
-        deployment.place, deployment.record, began, ended, stays=deployment.used
+        deployment.place,
+        deployment.record,
+        began,
+        ended,
+        stays=deployment.used,
+        lost=deployment.forget_input_fields,
     )
     make_port: MakePort = (
         SocketTransport(gateway) if deployment.settings.transport is Transport.DIRECT else gateway

@@ -21,7 +21,7 @@ from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.gateway_client import ask, silence_of
 from raytx.orchestrator.deploy.record_watch import RecordWatch
 from raytx.orchestrator.deploy.start_stop import STOP_S_MAX, bring_up
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.rpc.framing import encode
 from raytx.orchestrator.rpc.gateway import Call
@@ -64,7 +64,8 @@ class Deployment:
         dashboard: URL of Ray's dashboard, or ""; it may answer some seconds after the deployment
             serves.
         warnings: what its user should know.
-        input_fields: names of the fields of every saga's input, as the deployment has them.
+        input_fields: names of the fields of every saga's input, as the deployment has them; None
+            where it may have restarted since, see `current_input_fields`.
         used: whether an embedded deployment stays for this program too; it does not for one that
             only looks.
 
@@ -100,11 +101,29 @@ class Deployment:
         self.namespace, self.address, self.run = record.namespace, record.address, record.run
         self.dashboard, self.warnings = record.dashboard, record.warnings
         self.settings = Settings.model_validate(record.settings)
-        self.input_fields = record.input_fields
+        self.input_fields: dict[str, list[str]] | None = record.input_fields
+
+    def forget_input_fields(self) -> None:
+        """Note that the deployment may run other code by the time of the next submit."""
+        self.input_fields = None
+
+    def current_input_fields(self) -> dict[str, list[str]]:
+        """Return `input_fields`, read again from the record if they were forgotten."""
+        if (fields := self.input_fields) is not None:
+            return fields
+        record = None
+        with contextlib.suppress(RaytxError):
+            record = self._watch.running()
+        # The client may have connected to a new run meanwhile
+        fields = self.input_fields = self.input_fields or (record or self.record).input_fields
+        return fields
 
     def for_child_process(self) -> Deployment:
         """Return the same deployment for a process that was forked from this one."""
-        return Deployment(self.place, self.record, self.app, used=self.used)
+        child = Deployment(self.place, self.record, self.app, used=self.used)
+        # Until its first use the child has no connection that would tell of a restart
+        child.forget_input_fields()
+        return child
 
     @property
     def actor_names(self) -> list[str]:

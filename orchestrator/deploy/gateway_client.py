@@ -61,6 +61,7 @@ class GatewayTransport:
         began: called with the new record after a connection to another run than before.
         ended: called with the reason when the deployment will not return by itself.
         stays: whether an embedded deployment stays for this client too, not only for others.
+        lost: called when a connection has ended.
     """
 
     def __init__(
@@ -71,9 +72,11 @@ class GatewayTransport:
         ended: Callable[[str], None],
         *,
         stays: bool,
+        lost: Callable[[], None] = lambda: None,
     ) -> None:
         self._place, self._record, self._began, self._ended = place, record, began, ended
         self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
+        self._on_lost = lost
         self._session: Session | None = None
         self._connecting: asyncio.Task[Session] | None = None
         self._rejoining: asyncio.Task[None] | None = None
@@ -208,6 +211,7 @@ class GatewayTransport:
         _retrieve_exception(connecting)
 
     def _lost(self) -> None:
+        self._on_lost()
         # On a cluster the actors of an old run may live on, so no call would ask for the new one
         follows = self._record.on_cluster or (self._stays and not self._record.keeper)
         if follows and not self._closed and self._rejoining is None:

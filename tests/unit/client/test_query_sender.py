@@ -65,7 +65,6 @@ def client(payment: Payment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client
     )
     deployment: Any = SimpleNamespace(
         settings=Settings(),
-        run="r",
         record=SimpleNamespace(services=["payment", "shipping"]),
         detach=lambda: None,
         for_child_process=lambda: deployment,

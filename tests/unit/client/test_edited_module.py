@@ -1,0 +1,172 @@
+"""A saga's input that was edited on one side only: a field that would be lost is named."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import msgspec
+import pytest
+
+from raytx.orchestrator import App, DefiniteError, connect
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.deploy.gateway_client import GatewayTransport
+from raytx.orchestrator.runtime.input_fields import fields_of
+from unit.deploy.small_deployment import SmallDeployment
+
+MODULE = """
+from pydantic import BaseModel, Field
+from raytx import App, Saga, Service, Step
+
+class Guest(BaseModel):
+    name: str = ""
+
+class Room(BaseModel):
+    beds: int = 1
+
+class Stay(BaseModel):
+    nights: int = 1
+    guest: Guest | None = None
+    rooms: list[Room] = []
+    by_floor: dict[str, Room] = {}
+
+class Desk(Service):
+    name = "desk"
+
+    def prepare_note(self, state, request: Guest) -> Guest: return request
+    def commit_note(self, state, request: Guest, result: Guest) -> None: ...
+    def rollback_note(self, state, request: Guest, result: Guest) -> None: ...
+
+step = Step(name="note", service="desk", request=lambda _: {}, compensation="strike")
+app = App(services=[Desk()], sagas=[Saga(name="stay", input=Stay, steps=[step])])
+"""
+ONLY_DEPLOYED = "is a field of the input in the deployment but not in this process.*importlib"
+ONLY_HERE = "is a field of the input in this process but not in the deployment.*raytx reload"
+
+
+def added(field: str, to: str) -> str:
+    return MODULE.replace(f"class {to}(BaseModel):", f"class {to}(BaseModel):\n    {field}")
+
+
+WITH_PETS = added("pets: int = 0", to="Stay")
+# The edited module, an input with the new field, and its name
+EDITS: dict[str, tuple[str, dict[str, Any], str]] = {
+    "new field": (WITH_PETS, {"pets": 2}, "pets"),
+    "renamed field": (MODULE.replace("nights", "days"), {"days": 3}, "days"),
+    "nested field": (added("diet: str = ''", to="Guest"), {"guest": {"diet": "vegan"}}, "diet"),
+    "in a list": (added("cots: int = 0", to="Room"), {"rooms": [{}, {"cots": 1}]}, "cots"),
+    "in a dict": (added("cots: int = 0", to="Room"), {"by_floor": {"2": {"cots": 1}}}, "cots"),
+    "alias": (
+        added("late: bool = Field(False, alias='lateArrival')", to="Stay"),
+        {"lateArrival": True},
+        "lateArrival",
+    ),
+}
+
+
+def module_of(source: str) -> Any:
+    module = ModuleType("stays")
+    exec(compile(source, "stays.py", "exec", dont_inherit=True), module.__dict__)
+    return module
+
+
+def deployed_fields(source: str) -> dict[str, list[str]]:
+    app: App = module_of(source).app
+    return {saga.name: fields_of(saga) for saga in app.sagas}
+
+
+@pytest.fixture
+def edited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., tuple[Client, SmallDeployment]]]:
+    """Connect a program with one text of the module to a deployment with another."""
+
+    def make(*, here: str, deployed: str) -> tuple[Client, SmallDeployment]:
+        monkeypatch.setitem(sys.modules, "stays", module_of(here))
+        fields = deployed_fields(deployed)
+        deployment = SmallDeployment(tmp_path, app="stays:app", input_fields=fields)
+        stack.callback(deployment.stop)
+        return stack.enter_context(connect(tmp_path)), deployment
+
+    with ExitStack() as stack:
+        yield make
+
+
+@pytest.fixture
+def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Restart a deployment with new code; `meanwhile` runs when the client has lost it."""
+    noticed, lost = threading.Event(), GatewayTransport._lost
+    monkeypatch.setattr(GatewayTransport, "_lost", lambda self: (lost(self), noticed.set()))
+
+    def run(
+        deployment: SmallDeployment, source: str, meanwhile: Callable[[], None] = lambda: None
+    ) -> None:
+        deployment.begin_restart()
+        try:
+            assert noticed.wait(20)
+            meanwhile()
+        finally:
+            fields = deployed_fields(source)
+            deployment.record = msgspec.structs.replace(deployment.record, input_fields=fields)
+            deployment.end_restart()
+
+    return run
+
+
+def is_placed(client: Client, data: Any) -> bool:
+    return client.submit("stay", data).outcome(20).committed
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_field_that_this_program_would_drop_is_named(edited, edit: str) -> None:
+    source, data, field = EDITS[edit]
+    client, _ = edited(here=MODULE, deployed=source)
+    with pytest.raises(DefiniteError, match=f"E_INVALID_INPUT: .*{field}' {ONLY_DEPLOYED}"):
+        client.submit("stay", data)
+    assert is_placed(client, {"guest": {"name": "Ida"}})
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_field_that_the_deployment_would_drop_is_named(edited, edit: str) -> None:
+    source, data, field = EDITS[edit]
+    client, _ = edited(here=source, deployed=MODULE)
+    model = sys.modules["stays"].Stay
+    for given in (data, model(**data)):
+        with pytest.raises(DefiniteError, match=f"E_INVALID_INPUT: .*{field}' {ONLY_HERE}"):
+            client.submit("stay", given)
+    assert is_placed(client, model(guest={"name": "Ida"}))
+
+
+def test_the_first_submit_after_a_reload_is_checked_against_the_new_code(edited, reload) -> None:
+    client, deployment = edited(here=MODULE, deployed=MODULE)
+    assert is_placed(client, {"nights": 2})
+    reload(deployment, WITH_PETS)
+    with pytest.raises(DefiniteError, match=f"'pets' {ONLY_DEPLOYED}"):
+        client.submit("stay", {"pets": 2})
+
+
+def test_a_forked_process_learns_of_a_reload_before_its_first_use(edited, reload) -> None:
+    client, deployment = edited(here=MODULE, deployed=MODULE)
+    inherited = client.deployment.for_child_process()
+    reload(deployment, WITH_PETS)
+    assert inherited.current_input_fields() == deployed_fields(WITH_PETS)
+
+
+@pytest.mark.parametrize("tries_meanwhile", [False, True])
+def test_a_refused_field_is_taken_after_the_reload_that_the_refusal_asks_for(
+    edited, reload, tries_meanwhile: bool
+) -> None:
+    client, deployment = edited(here=WITH_PETS, deployed=MODULE)
+
+    def is_refused() -> None:
+        with pytest.raises(DefiniteError, match=f"'pets' {ONLY_HERE}"):
+            client.submit("stay", {"pets": 2})
+
+    is_refused()
+    reload(deployment, WITH_PETS, is_refused if tries_meanwhile else lambda: None)
+    assert is_placed(client, {"pets": 2})
