@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
+
 import pytest
+from pydantic import BaseModel, SecretStr
 
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.core.messages import StepResult
@@ -65,3 +70,36 @@ def results(**by_step: object) -> tuple[StepResult, ...]:
 )
 def test_an_outcome_is_printed_with_its_results(outcome: Outcome, printed: str) -> None:
     assert (repr(outcome), str(outcome), f"{outcome}") == (printed,) * 3
+
+
+class Voucher(BaseModel):
+    owner: str
+    pin: SecretStr
+
+
+@pytest.mark.parametrize(
+    ("result", "printed"),
+    [
+        (
+            {"fare": Decimal("19.90"), "on": date(2031, 3, 9)},
+            "{'fare': '19.90', 'on': '2031-03-09'}",
+        ),
+        (
+            datetime(2031, 3, 9, 7, 45, tzinfo=timezone(timedelta(hours=9))),
+            "'2031-03-09 07:45:00+09:00'",
+        ),
+        (UUID(int=0xABC), "'00000000-0000-0000-0000-000000000abc'"),
+        (b"%PDF\xff", repr("b'%PDF\\xff'")),
+        ([{"seat": "4A"}, {"seat": "4B"}], "[{'seat': '4A'}, {'seat': '4B'}]"),
+        (list(range(2_000)), str(list(range(2_000)))),
+        (
+            {"left": 0, "waitlisted": False, "notes": []},
+            "{'left': 0, 'waitlisted': False, 'notes': []}",
+        ),
+        (Voucher(owner="Zoë", pin=SecretStr("8841")), "{'owner': 'Zoë', 'pin': '[redacted]'}"),
+    ],
+    ids=["decimal and date", "time", "uuid", "bytes", "list", "long", "empty values", "model"],
+)
+def test_a_result_of_any_type_is_printed_whole(result: object, printed: str) -> None:
+    outcome = Outcome("0a", "k", OutcomeKind.COMMITTED, encoded=results(book=result))
+    assert str(outcome).endswith(f", results={{'book': {printed}}})")
