@@ -39,7 +39,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
-from raytx.orchestrator.runtime.input_fields import FieldCheck
+from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
 from raytx.orchestrator.transaction_log.names import unknown_name
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
@@ -62,8 +62,8 @@ class Client:
         self._sagas: dict[str, Saga] = {}
         # For sagas whose input differs from the deployment's, by name
         self._checks: dict[str, FieldCheck] = {}
-        # The deployment's input fields that both belong to
-        self._fields: dict[str, list[str]] = {}
+        # The deployment's input shapes that both belong to
+        self._shapes: dict[str, Shape] = {}
         self._connection: Connection | InheritedConnection = open_connection(deployment)
         _CLIENTS.add(self)
 
@@ -119,7 +119,7 @@ class Client:
         """
         name = saga.name if isinstance(saga, Saga) else saga
         definition = self._sagas.get(name) if isinstance(name, str) else None
-        if definition is None or self._fields is not self.deployment.input_fields:
+        if definition is None or self._shapes is not self.deployment.input_shapes:
             definition = self._look_up(name)
         key = uuid.uuid4().hex if key is None else _checked_key(key)
         if deadline_ms is not None:
@@ -270,11 +270,11 @@ class Client:
 
     def _look_up(self, name: str) -> Saga:
         saga = self.deployment.app.saga(name)
-        fields = self.deployment.current_input_fields()
-        if fields != self._fields:
+        shapes = self.deployment.current_input_shapes()
+        if shapes != self._shapes:
             self._sagas, self._checks = {}, {}
-        self._fields = fields
-        if name not in self._sagas and (check := FieldCheck(saga, fields.get(name, []))):
+        self._shapes = shapes
+        if name not in self._sagas and (check := FieldCheck(saga, shapes.get(name, {}))):
             self._checks[name] = check
         self._sagas[name] = saga
         return saga
@@ -284,7 +284,7 @@ class Client:
             self._checks[name].check(data)
         except DefiniteError:
             # Nothing is sent, so no connection would tell of the reload that the error asks for
-            self.deployment.forget_input_fields()
+            self.deployment.forget_input_shapes()
             raise
 
     def _place_in_trace(self, traceparent: str | None) -> str:

@@ -100,7 +100,7 @@ def open_connection(deployment: Deployment) -> Connection:
         began,
         ended,
         stays=deployment.used,
-        lost=deployment.forget_input_fields,
+        lost=deployment.forget_input_shapes,
     )
     make_port: MakePort = (
         SocketTransport(gateway) if deployment.settings.transport is Transport.DIRECT else gateway

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raytx.orchestrator.rpc.framing import Payload
+    from raytx.orchestrator.runtime.input_shape import Shape
     from raytx.orchestrator.storage.processes import ProcessId
 
 START_S_MAX = 120.0
@@ -64,8 +65,8 @@ class Deployment:
         dashboard: URL of Ray's dashboard, or ""; it may answer some seconds after the deployment
             serves.
         warnings: what its user should know.
-        input_fields: names of the fields of every saga's input, as the deployment has them; None
-            where it may have restarted since, see `current_input_fields`.
+        input_shapes: the fields of every saga's input, as the deployment has them; None
+            where it may have restarted since, see `current_input_shapes`.
         used: whether an embedded deployment stays for this program too; it does not for one that
             only looks.
 
@@ -101,28 +102,28 @@ class Deployment:
         self.namespace, self.address, self.run = record.namespace, record.address, record.run
         self.dashboard, self.warnings = record.dashboard, record.warnings
         self.settings = Settings.model_validate(record.settings)
-        self.input_fields: dict[str, list[str]] | None = record.input_fields
+        self.input_shapes: dict[str, Shape] | None = record.input_shapes
 
-    def forget_input_fields(self) -> None:
+    def forget_input_shapes(self) -> None:
         """Note that the deployment may run other code by the time of the next submit."""
-        self.input_fields = None
+        self.input_shapes = None
 
-    def current_input_fields(self) -> dict[str, list[str]]:
-        """Return `input_fields`, read again from the record if they were forgotten."""
-        if (fields := self.input_fields) is not None:
-            return fields
+    def current_input_shapes(self) -> dict[str, Shape]:
+        """Return `input_shapes`, read again from the record if they were forgotten."""
+        if (shapes := self.input_shapes) is not None:
+            return shapes
         record = None
         with contextlib.suppress(RaytxError):
             record = self._watch.running()
         # The client may have connected to a new run meanwhile
-        fields = self.input_fields = self.input_fields or (record or self.record).input_fields
-        return fields
+        shapes = self.input_shapes = self.input_shapes or (record or self.record).input_shapes
+        return shapes
 
     def for_child_process(self) -> Deployment:
         """Return the same deployment for a process that was forked from this one."""
         child = Deployment(self.place, self.record, self.app, used=self.used)
         # Until its first use the child has no connection that would tell of a restart
-        child.forget_input_fields()
+        child.forget_input_shapes()
         return child
 
     @property

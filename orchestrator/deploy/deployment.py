@@ -57,7 +57,7 @@ from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.input_fields import fields_of
+from raytx.orchestrator.runtime.input_shape import shape_of
 from raytx.orchestrator.runtime.participant import (
     NOT_ON_A_DIRECTORY,
     ParticipantSpec,
@@ -454,7 +454,7 @@ def new_record(
         reload_error=supervision.reload_error,
         services=[service.name for service in app.services],
         shards=settings.shards,
-        input_fields={name: fields_of(saga) for name, saga in newest(app.sagas).items()},
+        input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
     )
 
 

@@ -95,7 +95,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
         processes: those of the own head when it began to serve.
         warnings: for the user of the deployment.
         gateway: where clients connect, while it serves.
-        input_fields: of every saga's input, see `FieldCheck`.
+        input_shapes: of every saga's input, see `shape_of`.
         servers: pids of the own head's GCS and raylet, by name.
         code: name of the copy of the app's code that runs, see `DeployedCode`; "" = none.
         reload_error: why the code of the last `raytx reload` does not run.
@@ -126,7 +126,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     processes: list[ProcessId] = []
     warnings: list[str] = []
     gateway: Address | None = None
-    input_fields: dict[str, list[str]] = {}
+    input_shapes: dict[str, dict[str, dict[str, list[str]]]] = {}
     servers: dict[str, int] = {}
     code: str = ""
     reload_error: str = ""

@@ -29,8 +29,8 @@ def client_of(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Client]
     deployment: Any = SimpleNamespace(
         app=app,
         settings=Settings(),
-        input_fields=None,
-        current_input_fields=dict,
+        input_shapes=None,
+        current_input_shapes=dict,
         detach=lambda: None,
     )
 

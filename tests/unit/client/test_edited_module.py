@@ -16,7 +16,7 @@ import pytest
 from raytx.orchestrator import App, DefiniteError, connect
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
-from raytx.orchestrator.runtime.input_fields import fields_of
+from raytx.orchestrator.runtime.input_shape import Shape, shape_of
 from unit.deploy.small_deployment import SmallDeployment
 
 MODULE = """
@@ -34,6 +34,7 @@ class Stay(BaseModel):
     guest: Guest | None = None
     rooms: list[Room] = []
     by_floor: dict[str, Room] = {}
+    then: "Stay | None" = None
 
 class Desk(Service):
     name = "desk"
@@ -61,23 +62,51 @@ EDITS: dict[str, tuple[str, dict[str, Any], str]] = {
     "nested field": (added("diet: str = ''", to="Guest"), {"guest": {"diet": "vegan"}}, "diet"),
     "in a list": (added("cots: int = 0", to="Room"), {"rooms": [{}, {"cots": 1}]}, "cots"),
     "in a dict": (added("cots: int = 0", to="Room"), {"by_floor": {"2": {"cots": 1}}}, "cots"),
+    "in itself": (WITH_PETS, {"then": {"then": {"pets": 2}}}, "then.then.pets"),
+    "renamed model": (
+        added("cots: int = 0", to="Room").replace("Room", "Suite"),
+        {"rooms": [{"beds": 2, "cots": 1}]},
+        "rooms.cots",
+    ),
     "alias": (
         added("late: bool = Field(False, alias='lateArrival')", to="Stay"),
         {"lateArrival": True},
-        "lateArrival",
+        "late(Arrival)?",
+    ),
+    "name of an outer field": (
+        added("nights: int = 0", to="Room"),
+        {"rooms": [{"nights": 2}]},
+        "nights",
+    ),
+    "name of an inner field": (added("name: str = ''", to="Stay"), {"name": "Retreat"}, "name"),
+    "alias given by name": (
+        added(
+            "model_config = {'populate_by_name': True}; late: bool = Field(False, alias='lateIn')",
+            to="Stay",
+        ),
+        {"late": True},
+        "late",
+    ),
+    "validation alias": (
+        added("late: bool = Field(False, validation_alias='lateArrival')", to="Stay"),
+        {"lateArrival": True},
+        "late(Arrival)?",
     ),
 }
 
 
 def module_of(source: str) -> Any:
     module = ModuleType("stays")
-    exec(compile(source, "stays.py", "exec", dont_inherit=True), module.__dict__)
+    # Where pydantic looks up names in quotes
+    with pytest.MonkeyPatch.context() as changed:
+        changed.setitem(sys.modules, "stays", module)
+        exec(compile(source, "stays.py", "exec", dont_inherit=True), module.__dict__)
     return module
 
 
-def deployed_fields(source: str) -> dict[str, list[str]]:
+def deployed_shapes(source: str) -> dict[str, Shape]:
     app: App = module_of(source).app
-    return {saga.name: fields_of(saga) for saga in app.sagas}
+    return {saga.name: shape_of(saga) for saga in app.sagas}
 
 
 @pytest.fixture
@@ -88,8 +117,8 @@ def edited(
 
     def make(*, here: str, deployed: str) -> tuple[Client, SmallDeployment]:
         monkeypatch.setitem(sys.modules, "stays", module_of(here))
-        fields = deployed_fields(deployed)
-        deployment = SmallDeployment(tmp_path, app="stays:app", input_fields=fields)
+        fields = deployed_shapes(deployed)
+        deployment = SmallDeployment(tmp_path, app="stays:app", input_shapes=fields)
         stack.callback(deployment.stop)
         return stack.enter_context(connect(tmp_path)), deployment
 
@@ -111,8 +140,8 @@ def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
             assert noticed.wait(20)
             meanwhile()
         finally:
-            fields = deployed_fields(source)
-            deployment.record = msgspec.structs.replace(deployment.record, input_fields=fields)
+            fields = deployed_shapes(source)
+            deployment.record = msgspec.structs.replace(deployment.record, input_shapes=fields)
             deployment.end_restart()
 
     return run
@@ -142,6 +171,30 @@ def test_a_field_that_the_deployment_would_drop_is_named(edited, edit: str) -> N
     assert is_placed(client, model(guest={"name": "Ida"}))
 
 
+def test_a_model_inside_of_plain_data_is_checked(edited) -> None:
+    client, _ = edited(here=added("cots: int = 0", to="Room"), deployed=MODULE)
+    with pytest.raises(DefiniteError, match=f"cots' {ONLY_HERE}"):
+        client.submit("stay", {"rooms": [sys.modules["stays"].Room(cots=1)]})
+
+
+def test_a_key_of_a_dict_is_no_field(edited) -> None:
+    client, _ = edited(here=MODULE, deployed=WITH_PETS)
+    assert is_placed(client, {"by_floor": {"pets": {}}})
+
+
+def test_models_that_all_contain_each_other_are_compared(edited) -> None:
+    union = " | ".join(f"Rule{number}" for number in range(14))
+    rules = "".join(
+        f"class Rule{number}(BaseModel):\n    part{number}: '{union} | None' = None\n"
+        for number in range(14)
+    )
+    source = added("rule: Rule0 | None = None", to="Stay").replace("class G", f"{rules}class G")
+    source = source.replace("class Desk", "Stay.model_rebuild()\nclass Desk")
+    client, _ = edited(here=source, deployed=source.replace("part13", "last"))
+    with pytest.raises(DefiniteError, match=f"'rule.part0.part7.last' {ONLY_DEPLOYED}"):
+        client.submit("stay", {"rule": {"part0": {"part7": {"last": None}}}})
+
+
 def test_the_first_submit_after_a_reload_is_checked_against_the_new_code(edited, reload) -> None:
     client, deployment = edited(here=MODULE, deployed=MODULE)
     assert is_placed(client, {"nights": 2})
@@ -154,7 +207,7 @@ def test_a_forked_process_learns_of_a_reload_before_its_first_use(edited, reload
     client, deployment = edited(here=MODULE, deployed=MODULE)
     inherited = client.deployment.for_child_process()
     reload(deployment, WITH_PETS)
-    assert inherited.current_input_fields() == deployed_fields(WITH_PETS)
+    assert inherited.current_input_shapes() == deployed_shapes(WITH_PETS)
 
 
 @pytest.mark.parametrize("tries_meanwhile", [False, True])

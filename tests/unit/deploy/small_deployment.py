@@ -31,7 +31,7 @@ from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.server import Endpoint
-from raytx.orchestrator.runtime.input_fields import fields_of
+from raytx.orchestrator.runtime.input_shape import shape_of
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
@@ -145,7 +145,7 @@ class SmallDeployment:
             "services": [],
             "shards": shards,
             "gateway": self.gateway.address,
-            "input_fields": {saga.name: fields_of(saga) for saga in app.sagas},
+            "input_shapes": {saga.name: shape_of(saga) for saga in app.sagas},
         }
         self.record = DeploymentRecord(**(record | more))
         self.directory.write_record(self.record)

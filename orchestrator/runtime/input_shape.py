@@ -1,0 +1,138 @@
+"""Compares the fields of a saga's input in this process with those in the deployment.
+
+One of the two may have been edited since. pydantic ignores fields that a model does not have, so
+such a field would be lost silently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from pydantic import BaseModel, RootModel
+
+from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+
+# For each model or dict of an input: its fields, and the models or dicts that each may hold.
+# A graph, since the paths through models that contain each other are too many to list
+Shape = dict[str, dict[str, list[str]]]
+# The name of the entry that holds the input itself, and of its only field
+_ROOT = ""
+# As a field: every key of a dict
+_ANY_KEY = "*"
+
+
+def shape_of(saga: Saga) -> Shape:
+    """Return the shape of the input, with fields by name and by alias; empty without a schema."""
+    try:
+        schemas = [saga.input.model_json_schema(by_alias=by_alias) for by_alias in (True, False)]
+    except Exception:  # noqa: BLE001 - a type of the user's without a schema
+        return {}
+    shape: Shape = {}
+    for schema in schemas:
+        _add(shape, schema)
+    return shape
+
+
+class FieldCheck:
+    """Finds the fields of an input that would be lost on the way to the deployment.
+
+    Args:
+        saga: as this process has it.
+        theirs: shape of the input in the deployment.
+    """
+
+    def __init__(self, saga: Saga, theirs: Shape) -> None:
+        self._saga, self._ours, self._theirs = saga, shape_of(saga), theirs
+
+    def __bool__(self) -> bool:
+        return bool(self._ours and self._theirs) and self._ours != self._theirs
+
+    def check(self, data: BaseModel | Mapping[str, Any]) -> None:
+        """Refuse an input with a field that one side would drop.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field and what to do.
+        """
+        self._check(data, (), self._ours[_ROOT][_ROOT], self._theirs[_ROOT][_ROOT])
+
+    def _check(self, data: Any, path: Sequence[str], ours: list[str], theirs: list[str]) -> None:
+        """Check a value that is one of these models here, and one of those in the deployment."""
+        if not ours or not theirs:
+            return
+        if isinstance(data, RootModel):
+            data = data.root
+        if isinstance(data, list | tuple | set | frozenset):
+            for item in data:
+                self._check(item, path, ours, theirs)
+        for key, value in _given(data):
+            here, there = _held(self._ours, ours, key), _held(self._theirs, theirs, key)
+            if here is not None and there is not None:
+                self._check(value, (*path, key), here, there)
+            elif here is not None or there is not None:
+                raise self._refusal(".".join((*path, key)), is_deployed=here is None)
+
+    def _refusal(self, field: str, *, is_deployed: bool) -> DefiniteError:
+        module = self._saga.input.__module__
+        where = (
+            f"the deployment but not in this process, which imported {module} before it was "
+            "edited: restart the program (in a notebook, the kernel) or import the module again "
+            "(importlib.reload)"
+            if is_deployed
+            else f"this process but not in the deployment, which was deployed before {module} was "
+            "edited: run `raytx reload` to deploy the new code"
+        )
+        return DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"{self._saga.name}: {field!r} is a field of the input in {where}",
+        )
+
+
+def _given(data: Any) -> list[tuple[str, Any]]:
+    if isinstance(data, BaseModel):
+        return [(name, value) for name, value in data if name in data.model_fields_set]
+    return [(str(key), value) for key, value in data.items()] if isinstance(data, Mapping) else []
+
+
+def _held(shape: Shape, models: list[str], key: str) -> list[str] | None:
+    """Return what a field of these models may hold; None where none of them has it."""
+    found = (shape[model].get(key, shape[model].get(_ANY_KEY)) for model in models)
+    known = [held for held in found if held is not None]
+    return list({name for held in known for name in held}) if known else None
+
+
+def _add(shape: Shape, schema: dict[str, Any]) -> None:
+    """Add the objects of a JSON schema, each once."""
+    waiting: list[tuple[str, Mapping[str, Any]]] = [(_ROOT, {"properties": {_ROOT: schema}})]
+    seen: set[int] = set()
+    while waiting:
+        name, one = waiting.pop()
+        fields = shape.setdefault(name, {})
+        for field, part in _fields(one):
+            held = list(_objects(part, f"{name}.{field}", dict(schema.get("$defs", {}))))
+            fields[field] = sorted({*fields.get(field, ()), *(inner for inner, _ in held)})
+            waiting += [each for each in held if id(each[1]) not in seen]
+            seen.update(id(inner) for _, inner in held)
+
+
+def _fields(schema: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    yield from schema.get("properties", {}).items()
+    for part in (schema.get("additionalProperties"), *schema.get("patternProperties", {}).values()):
+        if part not in (None, False):
+            yield _ANY_KEY, part
+
+
+def _objects(
+    schema: Any, name: str, unvisited: dict[str, Any]
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the objects that a value or its items may be; `name` is that of an unnamed one."""
+    if not isinstance(schema, dict):
+        return
+    model = str(schema.get("$ref", "")).rpartition("/")[2]
+    yield from _objects(unvisited.pop(model, None), model, unvisited)
+    if schema.get("type") == "object":
+        yield name, schema
+    parts = (part for word in ("anyOf", "oneOf", "prefixItems") for part in schema.get(word, ()))
+    for part in (schema.get("items"), *parts):
+        yield from _objects(part, name, unvisited)
