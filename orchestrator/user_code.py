@@ -40,7 +40,8 @@ TRACEBACK_CHARS_MAX = 4_000
 FRAMES_MAX = 12
 # Exceptions that are shown, each the cause of the one after it
 CHAIN_MAX = 4
-# Values that are searched for secrets, in all frames together
+# Errors, and values in all their frames together, that are searched for secrets
+_RELATED_MAX = 100
 _VALUES_MAX = 2_000
 # Shorter secrets are not removed: they are part of many texts
 _SECRET_CHARS_MIN = 3
@@ -72,7 +73,7 @@ def describe_failure(error: BaseException) -> str:
     """
     cause, *groups = _members(error)
     _collect(error, cause)
-    secrets = _secrets(cause)
+    secrets = _secrets(error)
     text = clipped(_without(secrets, _text_of(cause)), SHOWN_CHARS_MAX)
     # Its message has the line
     if isinstance(cause, SyntaxError):
@@ -112,7 +113,7 @@ def failed_in_app(error: BaseException) -> bool:
 def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) -> str:
     """The end of the traceback for a log, from the app's code on, with the causes; no secrets."""
     chain = list(islice(_causes(_members(error)[0]), CHAIN_MAX))
-    text = "\n".join(_without(_secrets(one), _trace(one)) for one in reversed(chain))
+    text = _without(_secrets(error), "\n".join(map(_trace, reversed(chain))))
     return text if len(text) <= chars_max else f"[...]{text[-chars_max:]}"
 
 
@@ -235,12 +236,19 @@ def _without(secrets: Iterable[str], text: str) -> str:
 
 
 def _secrets(error: BaseException) -> set[str]:
-    """The secrets in the variables of the app's code when it failed: the text may contain one."""
-    frames = [
+    """The secrets in the variables of the app's code when it failed: the text may contain one.
+
+    An error may quote a secret that only the frames of its cause, context or group have.
+    """
+    related = _members(error)
+    for one in islice(related, _RELATED_MAX):
+        related += [other for other in (one.__cause__, one.__context__) if other is not None]
+    frames = dict.fromkeys(
         frame
-        for frame, _ in traceback.walk_tb(error.__traceback__)
+        for one in related
+        for frame, _ in traceback.walk_tb(one.__traceback__)
         if not _is_library(frame.f_code.co_filename)
-    ]
+    )
     waiting = [value for frame in frames for value in _locals(frame)]
     found: set[str] = set()
     for _ in range(_VALUES_MAX):

@@ -147,6 +147,42 @@ def of_a_cause(login):
         raise RuntimeError("cannot log in") from error
 
 
+def parse(raw):
+    try:
+        return int(raw)
+    except ValueError as error:
+        raise RuntimeError("not a number") from error
+
+
+def of_a_cause_that_has_the_text_only(login):
+    parse(login.word.get_secret_value())
+
+
+def of_an_error_that_quotes_its_cause():
+    try:
+        unwrapped(Login())
+    except ValueError as error:
+        raise RuntimeError(f"cannot log in: {error}") from error
+
+
+def of_an_error_that_hides_its_cause():
+    try:
+        unwrapped(Login())
+    except ValueError as error:
+        raise RuntimeError(f"cannot log in: {error}") from None
+
+
+def of_a_task(login):
+    async def check(raw):
+        int(raw)
+
+    async def run():
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(check(login.word.get_secret_value()))
+
+    asyncio.run(run())
+
+
 def of_a_known_look():
     raise PermissionError("password=letmein tok_visa 4111111111111111")
 
@@ -168,6 +204,10 @@ def of_an_input():
         lambda: in_a_list({"all": [Login()]}),
         of_bytes,
         lambda: of_a_cause(Login()),
+        lambda: of_a_cause_that_has_the_text_only(Login()),
+        of_an_error_that_quotes_its_cause,
+        of_an_error_that_hides_its_cause,
+        lambda: of_a_task(Login()),
         lambda: at_the_cut(Login()),
         of_a_known_look,
         of_an_input,
