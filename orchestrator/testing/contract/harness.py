@@ -304,13 +304,15 @@ def number_of(transaction: str) -> int:
 
 def codec_problem(model: BaseModel) -> str:
     """Return what is lost or refused when a model is encoded and decoded; "" = nothing."""
+    codec = codec_of(type(model))
     try:
-        payload, back = codec_of(type(model)).encode(model)
+        payload, back = codec.encode(model)
+        again, _ = codec.encode(back)
     except ValueError as error:
         return f"cannot be encoded and decoded again: {error}"
     return (
         ""
-        if back == model and encode_plain(back) == payload
+        if back == model and again == payload
         else f"changes when encoded and decoded: {model!r} becomes {back!r}"
     )
 

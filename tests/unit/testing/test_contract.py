@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import gc
 import time
+from datetime import date
+from decimal import Decimal
+from uuid import UUID
 
 import msgspec
 import pytest
+from pydantic import SecretStr
 
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import RowState
@@ -52,6 +56,13 @@ def test_the_shipped_services_keep_the_contract(service):
     if service.name != "notification":
         tried |= set(Rule) - {Rule.LATE_ANSWER}
     assert {rule for rule in tried if not report.checks.get(rule)} == set()
+
+
+@pytest.mark.parametrize(
+    "value", [(1, 2), Decimal("9.90"), date(2024, 2, 29), UUID(int=7), SecretStr("open sesame")]
+)
+def test_a_result_that_comes_back_with_its_types_is_no_finding(value):
+    assert check(wrong.KeepsAValue(value)).findings == ()
 
 
 def test_a_correct_service_has_no_finding():
@@ -116,7 +127,7 @@ def test_a_correct_service_has_no_finding():
         (wrong.Raises, {Rule.ANSWERS}, "it raised LookupError: not enough ("),
         (wrong.RefusesAll, {Rule.COVERED}, "no sample request was accepted (NEVER)"),
         (
-            wrong.LosesATuple,
+            wrong.LosesANote,
             {Rule.CODEC},
             "the result of prepare_take changes when encoded and decoded: Loose(pair=(1, 2)) ",
         ),

@@ -260,19 +260,33 @@ class RefusesAll(Shelf):
 
 class Loose(BaseModel):
     pair: Any
+    _note: str = ""
 
 
-class LosesATuple(Service):
-    """Its result holds something that msgpack gives back as something else."""
+class KeepsAValue(Service):
+    """Written right: its result holds a value whose type plain data would not keep."""
 
     name = "loose"
 
+    def __init__(self, value: Any = (1, 2)) -> None:
+        super().__init__()
+        self.value = value
+
     def prepare_take(self, state: State, request: Take) -> Loose:
-        return Loose(pair=(1, 2))
+        return Loose(pair=self.value)
 
     def commit_take(self, state: State, request: Take, result: Loose) -> None: ...
 
     def rollback_take(self, state: State, request: Take, result: Loose) -> None: ...
+
+
+class LosesANote(KeepsAValue):
+    """Its result has a private attribute, which is not stored."""
+
+    def prepare_take(self, state: State, request: Take) -> Loose:
+        result = super().prepare_take(state, request)
+        result._note = "fragile"
+        return result
 
 
 class Priced(BaseModel):
