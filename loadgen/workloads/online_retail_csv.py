@@ -34,6 +34,7 @@ from raytx.loadgen.tables.table import (
     open_tables,
     plain_name,
 )
+from raytx.loadgen.tables.times import is_date
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
@@ -55,7 +56,7 @@ BAD_ROWS_SHOWN = 5
 ORDERS_AHEAD: Final = 100
 _OUT_OF_SEQUENCE_MAX = 0.02
 # In such a file at least this share of orders begins with another product than the order before;
-# likewise quantity and price
+# likewise for every other column that describes a line
 _CHANGES_MIN = 0.1
 _CACHE = 65_536
 
@@ -280,7 +281,7 @@ class _Sorter:
         self._orders: dict[str, tuple[str, str, array[int]]] = {}
         self._skus: dict[str, int] = {}
         self._notes: dict[str, CreditNote] = {}
-        self._sequence = _Sequence()
+        self._sequence = _Sequence(header)
 
     def add(self, row: Row) -> None:
         """Add one row below the header."""
@@ -334,6 +335,8 @@ class _Sorter:
         reason = _skip_reason(invoice, sku, quantity, price, customer)
         if reason is None:
             country = _country(cells[at[5]]) if at[5] >= 0 else UNKNOWN_COUNTRY
+            if invoice not in self._orders:
+                self._sequence.add(int(invoice), cells)
             self._sale(invoice, customer, country, Line(sku, quantity, price))
         elif (
             reason is Skipped.CREDIT_NOTE
@@ -346,7 +349,6 @@ class _Sorter:
         order = self._orders.get(invoice)
         if order is None:
             order = self._orders[invoice] = (customer, country, array("q"))
-            self._sequence.add(int(invoice), line)
         elif order[0] != customer:
             raise _BadCellError("CustomerID", f"invoice {invoice} has two customers")
         order[2].extend(
@@ -362,31 +364,41 @@ class _Sorter:
 
 
 class _Sequence:
-    """Tells from the first line of each order whether a file is sorted by invoice."""
+    """Tells from the first row of each order whether a file is sorted by invoice."""
 
-    def __init__(self) -> None:
+    def __init__(self, header: _Header) -> None:
         self._orders = self._fallen = self._invoice = 0
-        self._line = Line("", 0, 0)
-        self._changes = [0] * len(self._line)
+        self._cells: Sequence[str] = [""] * header.width
+        self._changes = dict.fromkeys(_columns_of_lines(header), 0)
 
-    def add(self, invoice: int, line: Line) -> None:
-        """Note the first line of the next order."""
+    def add(self, invoice: int, cells: Sequence[str]) -> None:
+        """Note the first row of the next order."""
         self._orders += 1
         self._fallen += invoice < self._invoice
-        for at, value in enumerate(line):
-            self._changes[at] += value != self._line[at]
-        self._invoice, self._line = invoice, line
+        for at in self._changes:
+            self._changes[at] += cells[at] != self._cells[at]
+        self._invoice, self._cells = invoice, cells
 
     def is_by_invoice(self) -> bool:
         """Return whether invoices rise or fall throughout, and the rest varies.
 
-        In a file sorted by product, quantity or price they also rise, while that stays the same.
+        In a file sorted by another column they also rise, while that column stays the same.
         """
         out_of_sequence = min(self._fallen, self._orders - self._fallen)
         return (
             out_of_sequence <= self._orders * _OUT_OF_SEQUENCE_MAX
-            and min(self._changes) >= self._orders * _CHANGES_MIN
+            and min(self._changes.values(), default=0) >= self._orders * _CHANGES_MIN
         )
+
+
+def _columns_of_lines(header: _Header) -> Iterator[int]:
+    """Yield the columns that may differ within an order: sorting by one would part its lines."""
+    invoice, *of_lines, customer, country = header.at
+    yield from of_lines
+    first = next((row.cells for row in header.rows() if not is_empty(row)), [])
+    for at, cell in enumerate(first[: header.width]):
+        if at not in (invoice, customer, country) and not is_missing(cell) and not is_date(cell):
+            yield at
 
 
 def _skip_reason(

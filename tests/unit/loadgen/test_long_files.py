@@ -125,6 +125,26 @@ def test_a_file_that_is_sorted_by_something_else_gives_whole_orders(tmp_path, by
     assert {len(lines) for _, lines in first_orders(trace)} == {LINES}
 
 
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("Line", lambda at, _: str(at % LINES + 1)),
+        ("Category", lambda _, row: "toys" if row[1] < "22322" else "cups"),
+        ("Warehouse", lambda at, _: "north" if at % 2 else "south"),
+    ],
+)
+def test_a_file_that_is_sorted_by_a_further_column_gives_whole_orders(tmp_path, name, value):
+    rows = sorted(([*row, value(at, row)] for at, row in enumerate(ROWS)), key=lambda row: row[-1])
+    trace = read_trace(save(tmp_path, text(rows, [*HEADER, name])), orders_max=WANTED)
+    assert {len(lines) for _, lines in first_orders(trace)} == {LINES}
+
+
+def test_further_columns_that_vary_or_are_empty_let_the_reading_stop(tmp_path):
+    rows = [[str(at), *row, ""] for at, row in enumerate(ROWS)]
+    path = save(tmp_path, text(rows, ["", *HEADER, "Remark"]))
+    assert read_trace(path, orders_max=WANTED).rows <= ROWS_NEEDED
+
+
 def arrivals_text(rows):
     times = (f"2011-03-13 09:{at // 600:02}:{at % 600 / 10:04.1f}" for at in range(len(rows)))
     return text([[time, "/orders"] for time in times], ["time", "path"])
