@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from pydantic import BaseModel
 
@@ -47,6 +47,14 @@ QUERY_S_DEFAULT = 30.0
 QUERY_S_MAX = 24 * 60 * 60
 
 
+class _Used(NamedTuple):
+    """A saga that was submitted, and its check where its input differs from these shapes."""
+
+    saga: Saga
+    shapes: dict[str, Shape]
+    check: FieldCheck | None
+
+
 class Client:
     """A connection to one deployment.
 
@@ -58,12 +66,7 @@ class Client:
         self._current_traceparent = (
             _current_traceparent_reader() if deployment.settings.tracing else None
         )
-        # The definitions that were used, by name
-        self._sagas: dict[str, Saga] = {}
-        # For sagas whose input differs from the deployment's, by name
-        self._checks: dict[str, FieldCheck] = {}
-        # The deployment's input shapes that both belong to
-        self._shapes: dict[str, Shape] = {}
+        self._used: dict[str, _Used] = {}
         self._connection: Connection | InheritedConnection = open_connection(deployment)
         _CLIENTS.add(self)
 
@@ -118,9 +121,10 @@ class Client:
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
         name = saga.name if isinstance(saga, Saga) else saga
-        definition = self._sagas.get(name) if isinstance(name, str) else None
-        if definition is None or self._shapes is not self.deployment.input_shapes:
-            definition = self._look_up(name)
+        used = self._used.get(name) if isinstance(name, str) else None
+        if used is None or used.shapes is not self.deployment.input_shapes:
+            used = self._look_up(name)
+        definition, _, check = used
         key = uuid.uuid4().hex if key is None else _checked_key(key)
         if deadline_ms is not None:
             check_deadline(deadline_ms or -1)
@@ -139,8 +143,8 @@ class Client:
             handle = Handle(key, 0, self.cancel_handle)
             handle.settle(None, refusal)
             return handle
-        if self._checks and name in self._checks:
-            self._check_fields(name, data)
+        if check is not None:
+            check.check(data)
         payload = _encoded(definition, data)
         return self._connection.request(
             key,
@@ -268,24 +272,15 @@ class Client:
             return self.cancel(key=handle.key)
         return self.cancel(transaction=handle.transaction)
 
-    def _look_up(self, name: str) -> Saga:
+    def _look_up(self, name: str) -> _Used:
         saga = self.deployment.app.saga(name)
-        shapes = self.deployment.current_input_shapes()
-        if shapes != self._shapes:
-            self._sagas, self._checks = {}, {}
-        self._shapes = shapes
-        if name not in self._sagas and (check := FieldCheck(saga, shapes.get(name, {}))):
-            self._checks[name] = check
-        self._sagas[name] = saga
-        return saga
-
-    def _check_fields(self, name: str, data: BaseModel | dict[str, Any]) -> None:
-        try:
-            self._checks[name].check(data)
-        except DefiniteError:
-            # Nothing is sent, so no connection would tell of the reload that the error asks for
-            self.deployment.forget_input_shapes()
-            raise
+        shapes, before = self.deployment.current_input_shapes(), self._used.get(name)
+        if before is not None and before.shapes == shapes:
+            check = before.check
+        else:
+            check = FieldCheck(saga, shapes.get(name, {})) or None
+        used = self._used[name] = _Used(saga, shapes, check)
+        return used
 
     def _place_in_trace(self, traceparent: str | None) -> str:
         if traceparent is None:

@@ -8,6 +8,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 RETRY_S = 0.05
 WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
+# For tasks to end once they are cancelled; a user's callback may have started one that does not
+CANCEL_S_MAX = 2.0
 # A call to a shard stays open until some transaction has its outcome: gather for about as long as
 # one takes
 GATHER_S_MAX = 0.005
@@ -100,7 +103,7 @@ def open_connection(deployment: Deployment) -> Connection:
         began,
         ended,
         stays=deployment.used,
-        lost=deployment.forget_input_shapes,
+        connected=deployment.connected,
     )
     make_port: MakePort = (
         SocketTransport(gateway) if deployment.settings.transport is Transport.DIRECT else gateway
@@ -349,10 +352,12 @@ class Connection:
         await self.queries.close()
         released = False if self._release is None else await self._release()
         # Closing the event loop would wait for ever for a connection that is being made
-        while left := asyncio.all_tasks() - {asyncio.current_task()}:
-            for task in left:
-                task.cancel()
-            await asyncio.wait(left)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CANCEL_S_MAX):
+                while left := asyncio.all_tasks() - {asyncio.current_task()}:
+                    for task in left:
+                        task.cancel()
+                    await asyncio.wait(left)
         # Connections close in the event loop's next turn
         await asyncio.sleep(0)
         return released

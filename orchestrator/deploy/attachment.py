@@ -18,7 +18,7 @@ import msgspec
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.deploy.gateway_client import ask, silence_of
+from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.orchestrator.deploy.record_watch import RecordWatch
 from raytx.orchestrator.deploy.start_stop import STOP_S_MAX, bring_up
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
@@ -65,8 +65,8 @@ class Deployment:
         dashboard: URL of Ray's dashboard, or ""; it may answer some seconds after the deployment
             serves.
         warnings: what its user should know.
-        input_shapes: the fields of every saga's input, as the deployment has them; None
-            where it may have restarted since, see `current_input_shapes`.
+        input_shapes: the fields of every saga's input, as the deployment has them; None while the
+            client has no connection, since other code may run by then.
         used: whether an embedded deployment stays for this program too; it does not for one that
             only looks.
 
@@ -89,7 +89,8 @@ class Deployment:
     ) -> None:
         self.data_dir, self.app, self.app_path, self.owned = place.path, app, record.app, owned
         self.place, self.used = place, used or owned
-        self._joined, self._watch = False, RecordWatch(place, record, _ANSWER_S)
+        self._joined = False
+        self.input_shapes: dict[str, Shape] | None = None
         self.update(record)
 
     def __repr__(self) -> str:
@@ -102,29 +103,24 @@ class Deployment:
         self.namespace, self.address, self.run = record.namespace, record.address, record.run
         self.dashboard, self.warnings = record.dashboard, record.warnings
         self.settings = Settings.model_validate(record.settings)
-        self.input_shapes: dict[str, Shape] | None = record.input_shapes
+        self._watch = RecordWatch(self.place, record, _ANSWER_S)
 
-    def forget_input_shapes(self) -> None:
-        """Note that the deployment may run other code by the time of the next submit."""
-        self.input_shapes = None
+    def connected(self, record: DeploymentRecord | None) -> None:
+        """Note the run that the client is connected to; None once that connection broke."""
+        self.input_shapes = None if record is None else record.input_shapes
 
     def current_input_shapes(self) -> dict[str, Shape]:
-        """Return `input_shapes`, read again from the record if they were forgotten."""
+        """Return `input_shapes`; without a connection, those of what runs now or ran last."""
         if (shapes := self.input_shapes) is not None:
             return shapes
         record = None
         with contextlib.suppress(RaytxError):
-            record = self._watch.running()
-        # The client may have connected to a new run meanwhile
-        shapes = self.input_shapes = self.input_shapes or (record or self.record).input_shapes
-        return shapes
+            record = self._watch.running(RECORD_S_MAX)
+        return (record or self.record).input_shapes
 
     def for_child_process(self) -> Deployment:
         """Return the same deployment for a process that was forked from this one."""
-        child = Deployment(self.place, self.record, self.app, used=self.used)
-        # Until its first use the child has no connection that would tell of a restart
-        child.forget_input_shapes()
-        return child
+        return Deployment(self.place, self.record, self.app, used=self.used)
 
     @property
     def actor_names(self) -> list[str]:

@@ -61,7 +61,7 @@ class GatewayTransport:
         began: called with the new record after a connection to another run than before.
         ended: called with the reason when the deployment will not return by itself.
         stays: whether an embedded deployment stays for this client too, not only for others.
-        lost: called when a connection has ended.
+        connected: called with the record when a connection opens, and with None when it breaks.
     """
 
     def __init__(
@@ -72,11 +72,11 @@ class GatewayTransport:
         ended: Callable[[str], None],
         *,
         stays: bool,
-        lost: Callable[[], None] = lambda: None,
+        connected: Callable[[DeploymentRecord | None], None] = lambda _: None,
     ) -> None:
         self._place, self._record, self._began, self._ended = place, record, began, ended
         self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
-        self._on_lost = lost
+        self._tell_connected = connected
         self._session: Session | None = None
         self._connecting: asyncio.Task[Session] | None = None
         self._rejoining: asyncio.Task[None] | None = None
@@ -147,6 +147,7 @@ class GatewayTransport:
         self._record, self._session, self._absent_since_s = record, session, 0.0
         if restarted:
             self._began(record)
+        self._tell_connected(record)
         return session
 
     async def _register(self, session: Session) -> None:
@@ -211,7 +212,8 @@ class GatewayTransport:
         _retrieve_exception(connecting)
 
     def _lost(self) -> None:
-        self._on_lost()
+        if not self._closed and (self._session is None or not self._session.open):
+            self._tell_connected(None)
         # On a cluster the actors of an old run may live on, so no call would ask for the new one
         follows = self._record.on_cluster or (self._stays and not self._record.keeper)
         if follows and not self._closed and self._rejoining is None:

@@ -26,8 +26,11 @@ class RecordWatch:
         self._known: DeploymentRecord | None = record
         self._reader: threading.Thread | None = None
 
-    def running(self) -> DeploymentRecord | None:
+    def running(self, wait_s: float | None = None) -> DeploymentRecord | None:
         """Return the record of what runs, as far as it is known.
+
+        Args:
+            wait_s: instead of the watch's own.
 
         Raises:
             DefiniteError: E_DATA_DIR, a data directory cannot be read.
@@ -39,7 +42,7 @@ class RecordWatch:
                 target=self._read, name="raytx-record", daemon=True
             )
             reader.start()
-            reader.join(self._wait_s)
+            reader.join(self._wait_s if wait_s is None else wait_s)
         return self._known
 
     def _read(self) -> None:

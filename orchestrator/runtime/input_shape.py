@@ -6,7 +6,9 @@ such a field would be lost silently.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import dataclasses
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from pydantic import BaseModel, RootModel
@@ -55,7 +57,9 @@ class FieldCheck:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field and what to do.
         """
-        self._check(data, (), self._ours[_ROOT][_ROOT], self._theirs[_ROOT][_ROOT])
+        # Validation names an input that contains itself
+        with suppress(RecursionError):
+            self._check(data, (), self._ours[_ROOT][_ROOT], self._theirs[_ROOT][_ROOT])
 
     def _check(self, data: Any, path: Sequence[str], ours: list[str], theirs: list[str]) -> None:
         """Check a value that is one of these models here, and one of those in the deployment."""
@@ -63,14 +67,14 @@ class FieldCheck:
             return
         if isinstance(data, RootModel):
             data = data.root
-        if isinstance(data, list | tuple | set | frozenset):
+        if isinstance(data, Collection) and not isinstance(data, Mapping | BaseModel | str | bytes):
             for item in data:
                 self._check(item, path, ours, theirs)
-        for key, value in _given(data):
+        for key, value, is_given in _members(data):
             here, there = _held(self._ours, ours, key), _held(self._theirs, theirs, key)
             if here is not None and there is not None:
                 self._check(value, (*path, key), here, there)
-            elif here is not None or there is not None:
+            elif is_given and (here is not None or there is not None):
                 raise self._refusal(".".join((*path, key)), is_deployed=here is None)
 
     def _refusal(self, field: str, *, is_deployed: bool) -> DefiniteError:
@@ -89,10 +93,15 @@ class FieldCheck:
         )
 
 
-def _given(data: Any) -> list[tuple[str, Any]]:
+def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:
+    """Yield name and value of each member, and False for a model's field that has its default."""
     if isinstance(data, BaseModel):
-        return [(name, value) for name, value in data if name in data.model_fields_set]
-    return [(str(key), value) for key, value in data.items()] if isinstance(data, Mapping) else []
+        for name, value in BaseModel.__iter__(data):
+            yield name, value, name in data.model_fields_set
+    elif isinstance(data, Mapping):
+        yield from ((str(key), value, True) for key, value in data.items())
+    elif dataclasses.is_dataclass(data):
+        yield from ((one.name, getattr(data, one.name), True) for one in dataclasses.fields(data))
 
 
 def _held(shape: Shape, models: list[str], key: str) -> list[str] | None:

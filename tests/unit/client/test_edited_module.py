@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
 from raytx.orchestrator import App, DefiniteError, connect
+from raytx.orchestrator.client import client as client_module
 from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
-from raytx.orchestrator.runtime.input_shape import Shape, shape_of
+from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape, shape_of
 from unit.deploy.small_deployment import SmallDeployment
 
 MODULE = """
@@ -55,16 +58,18 @@ def added(field: str, to: str) -> str:
 
 
 WITH_PETS = added("pets: int = 0", to="Stay")
+WITH_COTS = added("cots: int = 0", to="Room")
+PLAIN_ROOM = "class Room(BaseModel):"
 # The edited module, an input with the new field, and its name
 EDITS: dict[str, tuple[str, dict[str, Any], str]] = {
     "new field": (WITH_PETS, {"pets": 2}, "pets"),
     "renamed field": (MODULE.replace("nights", "days"), {"days": 3}, "days"),
     "nested field": (added("diet: str = ''", to="Guest"), {"guest": {"diet": "vegan"}}, "diet"),
-    "in a list": (added("cots: int = 0", to="Room"), {"rooms": [{}, {"cots": 1}]}, "cots"),
-    "in a dict": (added("cots: int = 0", to="Room"), {"by_floor": {"2": {"cots": 1}}}, "cots"),
+    "in a list": (WITH_COTS, {"rooms": [{}, {"cots": 1}]}, "cots"),
+    "in a dict": (WITH_COTS, {"by_floor": {"2": {"cots": 1}}}, "cots"),
     "in itself": (WITH_PETS, {"then": {"then": {"pets": 2}}}, "then.then.pets"),
     "renamed model": (
-        added("cots: int = 0", to="Room").replace("Room", "Suite"),
+        WITH_COTS.replace("Room", "Suite"),
         {"rooms": [{"beds": 2, "cots": 1}]},
         "rooms.cots",
     ),
@@ -171,10 +176,42 @@ def test_a_field_that_the_deployment_would_drop_is_named(edited, edit: str) -> N
     assert is_placed(client, model(guest={"name": "Ida"}))
 
 
-def test_a_model_inside_of_plain_data_is_checked(edited) -> None:
-    client, _ = edited(here=added("cots: int = 0", to="Room"), deployed=MODULE)
-    with pytest.raises(DefiniteError, match=f"cots' {ONLY_HERE}"):
-        client.submit("stay", {"rooms": [sys.modules["stays"].Room(cots=1)]})
+def appended(stays: Any) -> Any:
+    stay = stays.Stay()
+    stay.rooms.append(stays.Room(cots=1))
+    return stay
+
+
+@pytest.mark.parametrize(
+    ("room", "make"),
+    [
+        (PLAIN_ROOM, lambda stays: {"rooms": [stays.Room(cots=1)]}),
+        (PLAIN_ROOM, lambda _: {"rooms": deque([{"cots": 1}])}),
+        (PLAIN_ROOM, lambda _: {"rooms": {"a": {"cots": 1}}.values()}),
+        (PLAIN_ROOM, appended),
+        (
+            "import dataclasses\n@dataclasses.dataclass\nclass Room:",
+            lambda stays: stays.Stay(rooms=[stays.Room(cots=1)]),
+        ),
+        (
+            f"{PLAIN_ROOM}\n    def __iter__(self): return iter(range(self.beds))",
+            lambda stays: {"rooms": [stays.Room(cots=1)]},
+        ),
+    ],
+    ids=["model in a list", "deque", "values", "appended", "dataclass", "own __iter__"],
+)
+def test_a_field_is_found_in_whatever_holds_it(edited, room: str, make) -> None:
+    client, _ = edited(here=WITH_COTS.replace(PLAIN_ROOM, room), deployed=MODULE)
+    with pytest.raises(DefiniteError, match=f"'rooms.cots' {ONLY_HERE}"):
+        client.submit("stay", make(sys.modules["stays"]))
+
+
+def test_an_input_that_contains_itself_is_invalid(edited) -> None:
+    client, _ = edited(here=MODULE, deployed=WITH_PETS)
+    data: dict[str, Any] = {}
+    data["then"] = data
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
+        client.submit("stay", data)
 
 
 def test_a_key_of_a_dict_is_no_field(edited) -> None:
@@ -195,10 +232,18 @@ def test_models_that_all_contain_each_other_are_compared(edited) -> None:
         client.submit("stay", {"rule": {"part0": {"part7": {"last": None}}}})
 
 
-def test_the_first_submit_after_a_reload_is_checked_against_the_new_code(edited, reload) -> None:
+@pytest.mark.parametrize("tries_meanwhile", [False, True])
+def test_the_first_submit_after_a_reload_is_checked_against_the_new_code(
+    edited, reload, tries_meanwhile: bool
+) -> None:
     client, deployment = edited(here=MODULE, deployed=MODULE)
+
+    def sends_nothing() -> None:
+        with pytest.raises(DefiniteError, match="nights"):
+            client.submit("stay", {"nights": "many"})
+
     assert is_placed(client, {"nights": 2})
-    reload(deployment, WITH_PETS)
+    reload(deployment, WITH_PETS, sends_nothing if tries_meanwhile else lambda: None)
     with pytest.raises(DefiniteError, match=f"'pets' {ONLY_DEPLOYED}"):
         client.submit("stay", {"pets": 2})
 
@@ -223,3 +268,33 @@ def test_a_refused_field_is_taken_after_the_reload_that_the_refusal_asks_for(
     is_refused()
     reload(deployment, WITH_PETS, is_refused if tries_meanwhile else lambda: None)
     assert is_placed(client, {"pets": 2})
+
+
+def test_a_check_that_another_thread_makes_during_a_reload_is_not_kept(
+    edited, reload, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, deployment = edited(here=WITH_PETS, deployed=MODULE)
+
+    def overtaken(*arguments: Any) -> FieldCheck:
+        monkeypatch.setattr(client_module, "FieldCheck", FieldCheck)
+        reload(deployment, WITH_PETS)
+        assert is_placed(client, {"pets": 1})
+        return FieldCheck(*arguments)
+
+    monkeypatch.setattr(client_module, "FieldCheck", overtaken)
+    assert is_placed(client, {"nights": 2})
+    assert is_placed(client, {"pets": 2})
+
+
+def test_while_the_database_is_away_the_last_run_counts(edited) -> None:
+    client, deployment = edited(here=MODULE, deployed=MODULE)
+    back = threading.Event()
+    place: Any = SimpleNamespace(is_shared=True, path=Path(), running=back.wait)
+    attached = Deployment(place, deployment.record, client.deployment.app)
+    shapes = deployed_shapes(WITH_PETS)
+    attached.update(msgspec.structs.replace(deployment.record, input_shapes=shapes))
+    attached.connected(None)
+    try:
+        assert attached.current_input_shapes() == shapes
+    finally:
+        back.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -183,6 +184,28 @@ def test_close_returns_in_any_turn_of_connecting_again(
     assert (closer.is_alive(), asyncio.all_tasks(loop), handle.done()) == (False, set(), True)
     # This also has it accept every connection before it stops
     assert None not in gateway_client.ask(again.gateway.address, [("users", 0)], 20)
+
+
+def test_close_returns_beside_a_task_that_outlives_its_cancellation(
+    deploy: Callable[..., SmallDeployment], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raytx.orchestrator.client.connection.CANCEL_S_MAX", 0.01, raising=False)
+    client = connect(deploy().directory.path)
+    connection: Any = client._connection
+
+    async def stubborn() -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        await asyncio.Future()
+
+    async def start() -> asyncio.Task[None]:
+        return asyncio.create_task(stubborn())
+
+    task = connection.run(start())
+    closer = threading.Thread(target=client.close, daemon=True)
+    closer.start()
+    closer.join(20)
+    assert (closer.is_alive(), task.cancelling()) == (False, 1)
 
 
 def test_an_embedded_deployment_is_there_until_its_last_user_has_left(
