@@ -238,9 +238,7 @@ class Operator:
         self, kind: ActKind, saga: str | None, service: str | None, who: str, reason: str
     ) -> bool:
         self._check_pause(kind, saga, service, who, reason)
-        saga = "" if saga is None else self._correct_name(kind, "saga", saga)
-        service = "" if service is None else self._correct_name(kind, "service", service)
-        act = Act("", kind, who, reason, time.time_ns() // 1_000_000, "", saga, service)
+        act = Act("", kind, who, reason, time.time_ns() // 1_000_000, "", saga or "", service or "")
         changed = bool(
             msgspec.msgpack.decode(self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act)))
         )
@@ -272,18 +270,16 @@ class Operator:
             problem = "reason: say why it is paused"
         if problem is not None:
             raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+        self._check_name(kind, saga, service)
 
-    def _correct_name(self, kind: ActKind, what: str, typed: str) -> str:
-        """Return a name as the app spells it; a pause can end although the app no longer has it."""
-        known: set[str] = set(getattr(names_of(self._client.deployment.app), what))
+    def _check_name(self, kind: ActKind, saga: str | None, service: str | None) -> None:
+        """Refuse an unknown name; a pause can end although the app no longer has that name."""
+        what, name = ("service", service) if saga is None else ("saga", saga)
+        known = set(getattr(names_of(self._client.deployment.app), what))
         if kind is ActKind.RESUME:
             known |= {getattr(one, what) for one in self.pauses().paused} - {""}
-        if typed in known:
-            return typed
-        for name in sorted(known):
-            if name.casefold() == str(typed).strip().casefold():
-                return name
-        raise unknown_name(what, str(typed), known)
+        if name not in known:
+            raise unknown_name(what, name or "", known)
 
     def _call(self, actor: str, method: str, payload: bytes) -> bytes:
         """Call a method of an actor.

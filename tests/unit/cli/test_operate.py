@@ -274,16 +274,16 @@ def paused(operator: Operator) -> set[str]:
 @pytest.mark.parametrize(
     ("action", "typed", "changed"),
     [
-        ("pause", {"service": "Shipping"}, {"shipping"}),
-        ("pause", {"saga": " PLACE_ORDER "}, {"place_order"}),
-        ("pause", {"service": "Payment"}, set()),
-        ("resume", {"service": "PAYMENT"}, {"payment"}),
+        ("pause", {"service": "shipping"}, {"shipping"}),
+        ("pause", {"saga": "place_order"}, {"place_order"}),
+        ("pause", {"service": "payment"}, set()),
+        ("resume", {"service": "payment"}, {"payment"}),
         ("resume", {"service": "inventory"}, set()),
         ("resume", {"service": "fax"}, {"fax"}),
-        ("resume", {"saga": "Gift_Wrap"}, {"gift_wrap"}),
+        ("resume", {"saga": "gift_wrap"}, {"gift_wrap"}),
     ],
 )
-def test_a_pause_begins_and_ends_under_the_name_that_was_meant(
+def test_a_pause_begins_and_ends_under_its_name(
     pausing: Operator, action: str, typed: dict[str, str], changed: set[str]
 ) -> None:
     assert getattr(pausing, action)(**typed, who="ann", reason="why") is bool(changed)
@@ -294,6 +294,9 @@ def test_a_pause_begins_and_ends_under_the_name_that_was_meant(
     ("action", "typed", "said"),
     [
         ("resume", {"service": "shipments"}, "service: no 'shipments' in this app"),
+        ("resume", {"service": "PAYMENT"}, "did you mean payment?"),
+        ("resume", {"saga": "Gift_Wrap"}, "did you mean gift_wrap?"),
+        ("pause", {"service": "Shipping"}, "did you mean shipping?"),
         ("resume", {"service": "faxes"}, "did you mean fax?"),
         ("resume", {"saga": "book_trip"}, "there are gift_wrap, open_books"),
         ("resume", {"saga": "payment"}, "saga: no 'payment'"),
