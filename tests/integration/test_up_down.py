@@ -218,6 +218,11 @@ def idle_workers(record):
     }
 
 
+def listens(pid):
+    """Whether a worker can take an actor: Ray names it before its server has started."""
+    return any(one.status == psutil.CONN_LISTEN for one in psutil.Process(pid).net_connections())
+
+
 def shard_pid(deployment):
     return next(actor["pid"] for actor in deployment.statuses() if actor["name"] == "shard-0")
 
@@ -225,7 +230,7 @@ def shard_pid(deployment):
 def test_an_actor_that_dies_is_restarted_in_a_process_that_waits_for_it(raytx, record):
     deployment, end_s = attach(raytx.data), time.monotonic() + UP_S_MAX
     for _ in range(3):
-        while not (idle := idle_workers(record)):
+        while len(idle := set(filter(listens, idle_workers(record)))) < WARM_WORKERS:
             assert time.monotonic() < end_s
             time.sleep(0.2)
         os.kill(shard_pid(deployment), signal.SIGKILL)
