@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-REFERENCE: Final = ROOT / "docs" / "reference.md"
-PROTOCOL: Final = ROOT / "docs" / "protocol.md"
+REFERENCE: Final = ROOT / "docs/reference/cli.md"
+PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
 _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
 
@@ -94,7 +94,7 @@ def fields_table(model: type[BaseModel]) -> str:
         (
             f"`{name}`",
             "none" if field.default in (None, {}) else str(field.default),
-            str(field.description),
+            str(field.description).replace("(tracing.md)", "(../how-to/tracing.md)"),
         )
         for name, field in model.model_fields.items()
     ]

@@ -11,7 +11,7 @@ from pathlib import Path
 from integration.shop import running
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = (ROOT / "README.md").read_text() + (ROOT / "docs" / "guide.md").read_text()
+PAGES = (ROOT / "README.md").read_text() + (ROOT / "docs/tutorial/first-saga.md").read_text()
 RUN_S_MAX = 150
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 

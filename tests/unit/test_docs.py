@@ -24,7 +24,7 @@ SOURCES = [
 ]
 PAGES = [
     ROOT / "README.md",
-    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "tests").rglob("*.md")),
 ]
 CODE = re.compile(r"\bE_[A-Z][A-Z_]*[A-Z]\b")
@@ -69,13 +69,13 @@ def test_every_code_that_the_source_names_exists(path: Path) -> None:
 
 def test_the_pages_name_only_codes_that_exist() -> None:
     known = {code.value for code in ErrorCode}
-    for path in sorted((ROOT / "docs").glob("*.md")):
+    for path in sorted((ROOT / "docs").rglob("*.md")):
         assert set(CODE.findall(path.read_text())) - known == set(), path.name
 
 
 def test_the_contributing_page_names_every_fault_those_on_actors_first() -> None:
     section = (
-        (ROOT / "docs" / "contributing.md")
+        (ROOT / "docs/contributing/index.md")
         .read_text()
         .partition("| fault | what is done |")[2]
         .partition("\n\n")[0]

@@ -1,4 +1,4 @@
-"""docs/api.md names everything that is public, and its examples do what the page says."""
+"""The reference names everything that is public, and its examples do what it says."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.testing import check_app
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "api.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs/reference/services.md").read_text()
 BLOCK = re.compile(r"^```python\n# (\w+)\.py\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EXAMPLES = dict(BLOCK.findall(PAGE))
 # Of a client: what `Operator` is made of

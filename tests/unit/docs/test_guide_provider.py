@@ -9,7 +9,7 @@ import pytest
 
 from raytx.testing import check_app, given
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "guide.md").read_text()
+GUIDE = (Path(__file__).resolve().parents[3] / "docs/tutorial/first-saga.md").read_text()
 
 
 @pytest.fixture(scope="module")

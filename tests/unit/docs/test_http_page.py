@@ -1,4 +1,4 @@
-"""docs/http.md: the example keeps the contract, and the request is what is sent."""
+"""docs/how-to/http-service.md: the example keeps the contract, and the request is what is sent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raytx.actors.http_service import JsonObject
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.testing import check_app
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "http.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/http-service.md").read_text()
 MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
 
 

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from raytx.loadgen.cli import cli
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "guide.md").read_text()
+GUIDE = (Path(__file__).resolve().parents[3] / "docs/tutorial/first-saga.md").read_text()
 (SOURCE,) = re.findall(r"^```python\n# cards\.py\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)
 VOID = "await self.provider.void(order=call.key, idempotency_key=call.request_key)"
 CAPTURE = "await self.provider.capture(result.id, idempotency_key=call.request_key)"

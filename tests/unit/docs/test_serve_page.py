@@ -1,4 +1,4 @@
-"""docs/serve.md names every address of the HTTP API, and its examples find what they import."""
+"""The page on the HTTP API names every route, and its examples find what they import."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.serve.openapi import openapi_document
 from unit.docs.test_api_page import wrong_imports
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "serve.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/serve-http.md").read_text()
 EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 

@@ -1,4 +1,4 @@
-"""The examples of docs/tracing.md do what the page says."""
+"""The examples of docs/how-to/tracing.md do what the page says."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import re
 from pathlib import Path
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "tracing.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/tracing.md").read_text()
 BLOCKS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
@@ -26,4 +26,4 @@ def test_the_provider_of_the_page_writes_spans_to_a_file(tmp_path: Path) -> None
 def test_the_other_examples_are_python() -> None:
     assert len(BLOCKS) == 3
     for block in BLOCKS:
-        compile(block, "docs/tracing.md", "exec")
+        compile(block, "docs/how-to/tracing.md", "exec")

@@ -1,4 +1,4 @@
-"""docs/architecture.md lists the files that one committed order passes."""
+"""docs/explanation/architecture.md lists the files that one committed order passes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raytx.orchestrator.core.messages import OutcomeStatus
 from unit.shop.shop_in_process import Shop, order
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "architecture.md").read_text()
+PAGE = (ROOT / "docs/explanation/architecture.md").read_text()
 SECTION = PAGE.split("\n## The way of one committed order\n")[1].split("\n## ")[0]
 PASSED = re.findall(r"^\| `([^`]+\.py)`", SECTION, re.MULTILINE)
 NAMED = set(re.findall(r"`((?:orchestrator|actors)/[^`]+\.py)`", SECTION))

@@ -151,7 +151,7 @@ def refused_files(configuration: dict) -> list[str]:
 
 
 def test_the_documented_configuration_is_one_that_prometheus_takes() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/how-to/monitor.md").read_text()
     (block,) = [
         block
         for block in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
