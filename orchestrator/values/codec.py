@@ -6,9 +6,10 @@ The stored form is a map from field names to plain data.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import datetime
 from functools import cache, partial
 from operator import attrgetter
@@ -24,6 +25,7 @@ from pydantic_core import (
     to_jsonable_python,
 )
 
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.secret_fields import Secret, encode_secret
 from raytx.orchestrator.values.value_types import (
     encode_with_types,
@@ -63,6 +65,7 @@ _NO_SCHEMAS = frozenset(
     {"default", "metadata", "serialization", "function", "cls", "members", "expected", "config"}
 )
 _SETS = frozenset({set, frozenset})
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 # Types whose sets have the same order in every process; other hashes differ
 _SAME_EVERYWHERE = frozenset({int, float, bool})
 _ABSENT: Final = object()
@@ -279,12 +282,48 @@ def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
 
 def describe(error: ValidationError) -> str:
     """Describe a validation error: the fields and what is wrong with them, without the values."""
-    parts = []
-    for item in error.errors(include_url=False, include_input=False):
-        where = ".".join(str(part) for part in item["loc"]) or "input"
-        parts.append(f"{where}: {item['msg']}")
-    left = len(parts) - ERRORS_SHOWN_MAX
-    return "; ".join(parts[:ERRORS_SHOWN_MAX]) + (f"; and {left} more" if left > 0 else "")
+    shown = error.errors(include_url=False, include_input=False)[:ERRORS_SHOWN_MAX]
+    parts = [f"{field_name(item['loc']) or 'input'}: {clipped(item['msg'])}" for item in shown]
+    left = error.error_count() - len(parts)
+    return "; ".join(parts) + (f"; and {left} more" if left else "")
+
+
+def field_name(path: Iterable[Any]) -> str:
+    """Join the path of a field for a message, as `lines.0.price`; long names are cut."""
+    return clipped(".".join(clipped(str(name), ECHO_CHARS_MAX) for name in path))
+
+
+def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
+    """Yield a value and everything in it, depth first, each with its path.
+
+    The path is one list that changes with every step: copy it to keep it.
+    """
+    path: list[Any] = []
+    yield path, value
+    levels = [_members(value)]
+    path.append(None)
+    while levels:
+        for path[-1], part in levels[-1]:
+            yield path, part
+            if type(part) not in _SCALARS:
+                levels.append(_members(part))
+                path.append(None)
+                break
+        else:
+            levels.pop()
+            path.pop()
+
+
+def _members(value: Any) -> Iterator[tuple[Any, Any]]:
+    if isinstance(value, RootModel):
+        return _members(value.root) if isinstance(value.root, dict | list) else iter(value)
+    if isinstance(value, BaseModel):
+        return BaseModel.__iter__(value)
+    if isinstance(value, dict):
+        return iter(value.items())
+    if is_dataclass(value) and not isinstance(value, type):
+        return ((field.name, getattr(value, field.name, None)) for field in fields(value))
+    return enumerate(value if isinstance(value, list | tuple | set | frozenset | deque) else ())
 
 
 def _fields(value: Any) -> Any:

@@ -1,7 +1,8 @@
-"""Reads JSON: one document, or files that hold several or lists of them, in any Unicode encoding.
+"""JSON at the borders: parses documents, reads them into models, and writes models as JSON.
 
-A file of any length is read one document at a time. What the JSON standard leaves open (a repeated
-member, NaN) is an error that names line and member.
+A file of any length, in any Unicode encoding, is parsed one document at a time. What the JSON
+standard leaves open (a repeated member, NaN) is an error that names line and member. A parsed
+document remembers the digits of its numbers, so pass it to `read_model` or `exact_input`.
 """
 
 from __future__ import annotations
@@ -10,12 +11,23 @@ import codecs
 import io
 import json
 import math
+from collections import Counter
+from decimal import Decimal
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
+from pydantic_core import PydanticCustomError, ValidationError, to_jsonable_python
+
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.values.codec import field_name, input_reader, parts_of
+from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
+from raytx.orchestrator.values.secret_fields import Secret
+from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
+
+    from pydantic import BaseModel
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
 _CHUNK_BYTES = 256 * 1024
@@ -25,6 +37,10 @@ _SPACE = " \t\n\ufeff\x1e"
 # The longest token that the end of a chunk can cut: -Infinity, or a surrogate pair as two escapes.
 _TOKEN_CHARS = 12
 _SHOWN_CHARS = 20
+# Python's own limit for integers: converting more digits takes quadratic time
+_NUMBER_CHARS_MAX = 4_300
+# How pydantic writes a secret in JSON
+_MASK = "**********"
 _COMPRESSIONS = {
     b"\x1f\x8b": "gzip",
     b"BZh": "bzip2",
@@ -77,9 +93,173 @@ def read_document(data: bytes) -> Any:
     return value
 
 
+def read_model(model: type[BaseModel], document: Any) -> BaseModel:
+    """Read a parsed document into a model; `Decimal` and `int` fields get every digit.
+
+    Raises:
+        ValidationError: the document does not fit the model, or has a number that cannot be kept.
+    """
+    return input_reader(model)(exact_input(model, document))
+
+
+def exact_input(model: type[BaseModel], document: Any) -> Any:
+    """Convert a parsed document to data from which `input_reader(model)` loses no digit.
+
+    A `float` field rounds, as its type says. An untyped field gets a float if that keeps the value.
+
+    Raises:
+        ValidationError: a number cannot be kept. Other errors may be left to the reader.
+    """
+    if not any(_needs_care(part) for _, part in parts_of(document)):
+        return document
+    try:
+        # Typed fields convert the parser's numbers, so those that remain are in untyped fields
+        untyped = set()
+        for path, part in parts_of(input_reader(model)(document)):
+            if _needs_care(part):
+                _check_kept(model, path, part)
+                untyped.add(id(part))
+        return _with_floats(document, untyped) if untyped else document
+    except RecursionError:
+        raise _refusal(model, (), "it is nested too deeply") from None
+
+
+def json_form(value: BaseModel, *, reveal_secrets: bool = False) -> Any:
+    """Return a model as JSON data, with its aliases, JSON serializers and `ser_json_*` settings.
+
+    Sets are sorted, so that equal models give equal JSON in every process.
+
+    Args:
+        value: a request or a result.
+        reveal_secrets: whether `SecretStr` and `SecretBytes` give their content, for a recipient
+            that needs it. By default they are redacted.
+
+    Raises:
+        ValueError: a value has no JSON form.
+    """
+    source = value.model_dump(by_alias=True, warnings=False)
+    return _merged(_dumped(value), source, _revealed if reveal_secrets else _hidden)
+
+
+def redacted_form(value: BaseModel) -> Any:
+    """Like `json_form`, for a terminal: whatever `redact` hides is hidden, also behind an alias."""
+    source = value.model_dump(by_alias=False, warnings=False)
+    return _merged(_dumped(value), source, _redacted)
+
+
 def compression_of(head: bytes) -> str:
     """Return the compression that the first bytes of a file show; "" if there is none."""
     return next((name for mark, name in _COMPRESSIONS.items() if head.startswith(mark)), "")
+
+
+class _Spelled(float):
+    """A number whose float has the same value but other digits, such as 19.90.
+
+    pydantic makes a `Decimal` from the `str` of a float. To validators it is an ordinary float.
+    """
+
+    __slots__ = ("digits",)
+    digits: str
+
+    def __str__(self) -> str:
+        return self.digits
+
+
+class _Precise(Decimal):
+    """A number whose value a float would change."""
+
+    __slots__ = ()
+
+
+def _number(digits: str, rounded: float) -> float | Decimal:
+    """Choose the type for a JSON number with a fraction or an exponent."""
+    # An `int` field takes the binary value of a float, which from 2**53 on is not what it prints
+    as_int = rounded.is_integer() and INT_MIN <= rounded <= INT_MAX
+    printed = repr(rounded)
+    if printed == digits and not as_int:
+        return rounded
+    if rounded and Decimal(digits) != Decimal(int(rounded) if as_int else printed):
+        return _Precise(digits)
+    if printed == digits:
+        return rounded
+    spelled = _Spelled(rounded)
+    spelled.digits = digits
+    return spelled
+
+
+def _needs_care(part: Any) -> bool:
+    kind = type(part)
+    return kind is _Spelled or kind is _Precise or (kind is int and not INT_MIN <= part <= INT_MAX)
+
+
+def _check_kept(model: type[BaseModel], path: Any, number: Any) -> None:
+    if isinstance(number, int):
+        raise _refusal(model, path, "an integer must fit in 64 bits: declare a Decimal or a str")
+    if isinstance(number, _Precise) and Decimal(repr(float(number))) != number:
+        raise _refusal(
+            model,
+            path,
+            "the number has more digits than a float keeps: declare a Decimal, or send a string",
+        )
+
+
+def _refusal(model: type[BaseModel], path: Any, problem: str) -> ValidationError:
+    kind = PydanticCustomError("number_not_kept", "{problem}", {"problem": problem})
+    return ValidationError.from_exception_data(
+        model.__name__, [{"type": kind, "loc": tuple(path), "input": None}]
+    )
+
+
+def _with_floats(value: Any, numbers: set[int]) -> Any:
+    """Copy a document, with plain floats for the numbers that have these ids."""
+    if isinstance(value, dict):
+        return {name: _with_floats(member, numbers) for name, member in value.items()}
+    if isinstance(value, list):
+        return [_with_floats(item, numbers) for item in value]
+    return float(value) if id(value) in numbers else value
+
+
+def _dumped(value: BaseModel) -> Any:
+    return value.model_dump(mode="json", by_alias=True, warnings=False)
+
+
+def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name: str = "") -> Any:
+    """Walk a JSON dump beside the Python dump, which still shows the secrets and the sets."""
+    if isinstance(form, dict):
+        own = source if isinstance(source, dict) else {}
+        # The keys differ where they are aliases in one dump only, or are not strings
+        names = own if len(own) == len(form) and own.keys() != form.keys() else form
+        form = {
+            key: _merged(form[key], own.get(other), finish, str(other))
+            for key, other in zip(form, names, strict=True)
+        }
+    elif isinstance(form, list):
+        is_parallel = isinstance(source, list | tuple | set | frozenset) and len(source) == len(
+            form
+        )
+        pairs = zip(form, source if is_parallel else [None] * len(form), strict=True)
+        form = [_merged(item, other, finish) for item, other in pairs]
+        if isinstance(source, set | frozenset):
+            form.sort(key=repr)
+    return finish(form, source, name)
+
+
+def _revealed(form: Any, source: Any, _name: str) -> Any:
+    is_masked = isinstance(source, Secret) and form == _MASK
+    return to_jsonable_python(source.get_secret_value()) if is_masked else form
+
+
+def _hidden(form: Any, source: Any, _name: str) -> Any:
+    return REDACTED if isinstance(source, Secret) else form
+
+
+def _redacted(form: Any, source: Any, name: str) -> Any:
+    if isinstance(source, Secret) or (is_secret_name(name) and form not in ("", None)):
+        return REDACTED
+    if isinstance(form, dict):
+        return {redact(key): item for key, item in form.items()}
+    # The digits of a `Decimal` are an amount and not a card number
+    return form if isinstance(form, list) or isinstance(source, Decimal) else redact(form)
 
 
 def _items(text: _Text) -> Iterator[Document]:
@@ -152,7 +332,11 @@ class _Text:
             except ValueError as error:
                 # Python refuses numbers of thousands of digits.
                 raise _wrong(self.line, f"not JSON: {error}") from None
-            if not self._ended and end == len(self._text) and isinstance(value, (int, float)):
+            if (
+                not self._ended
+                and end == len(self._text)
+                and isinstance(value, int | float | Decimal)
+            ):
                 self._read_more()
                 continue
             if self._invalid:
@@ -213,8 +397,8 @@ class _Text:
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found = dict(pairs)
         if len(found) != len(pairs):
-            names = [name for name, _ in pairs]
-            twice = next(name for name in names if names.count(name) > 1)
+            counts = Counter(name for name, _ in pairs)
+            twice = clipped(next(name for name in counts if counts[name] > 1), ECHO_CHARS_MAX)
             self._invalid.append((found, f'an object has "{twice}" twice: remove one'))
         return found
 
@@ -225,10 +409,18 @@ class _Text:
         )
         return invalid
 
-    def _float(self, digits: str) -> float:
+    def _float(self, digits: str) -> float | Decimal:
         value = float(digits)
-        if math.isinf(value):
-            self._invalid.append((value, f"{digits} is too large for a number"))
+        if len(digits) > _NUMBER_CHARS_MAX:
+            problem = "long"
+        elif math.isinf(value):
+            problem = "large"
+        elif not value and digits.lower().partition("e")[0].strip("-0."):
+            problem = "small"
+        else:
+            return _number(digits, value)
+        shown = clipped(digits, ECHO_CHARS_MAX)
+        self._invalid.append((value, f"{shown} is too {problem} for a number"))
         return value
 
 
@@ -248,20 +440,8 @@ _REMEDIES = {
 
 def _path_to(part: Any, value: Any) -> str:
     """Return where a part is in a value, as `lines.0.price: `; "" for the value itself."""
-    waiting = [("", value)]
-    while waiting:
-        path, one = waiting.pop()
-        if one is part:
-            return f"{path[1:]}: " if path else ""
-        members = (
-            one.items()
-            if isinstance(one, dict)
-            else enumerate(one)
-            if isinstance(one, list)
-            else ()
-        )
-        waiting += [(f"{path}.{name}", member) for name, member in members]
-    return ""
+    name = next((field_name(path) for path, one in parts_of(value) if one is part), "")
+    return f"{name}: " if name else ""
 
 
 def _wrong(line: int, problem: str) -> DefiniteError:

@@ -54,7 +54,7 @@ def redact(value: Any, key: str = "", levels: int = NESTING_MAX) -> Any:
         key: its key in the map that it comes from.
         levels: how many levels of lists and maps are copied; deeper ones are left out.
     """
-    if isinstance(value, Secret) or (key and _is_secret(key) and value not in ("", None)):
+    if isinstance(value, Secret) or (key and is_secret_name(key) and value not in ("", None)):
         return REDACTED
     if isinstance(value, str):
         return _redact_text(value)
@@ -80,7 +80,8 @@ def _redact_items(value: dict[Any, Any] | list[Any] | tuple[Any, ...], levels: i
     return [redact(item, "", levels - 1) for item in value]
 
 
-def _is_secret(key: str) -> bool:
+def is_secret_name(key: str) -> bool:
+    """Whether the name of a field says that its value is a secret."""
     name = key.lower()
     return name in _SECRET_KEYS or name.endswith(_SECRET_SUFFIXES)
 

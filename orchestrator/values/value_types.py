@@ -38,7 +38,7 @@ _TUPLE, _SET, _FROZENSET, _MAP, _ENUM, _WHOLE = range(11, 17)
 BEGINS_EXACT: Final = b"\xc9"
 
 # The integers of msgpack
-_INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
+INT_MIN, INT_MAX = -(2**63), 2**64 - 1
 _NATIVE = frozenset({type(None), bool, int, float, str, bytes})
 # Options for ormsgpack: it raises for subclasses, enums, times, UUIDs, tuples and dataclasses, and
 # does not convert them
@@ -151,7 +151,7 @@ def _remedy(value: Any) -> str:
 
 
 def _write_int(value: int) -> Any:
-    if _INT_MIN <= value <= _INT_MAX:
+    if INT_MIN <= value <= INT_MAX:
         return value
     return Ext(_INT, value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
 

@@ -1,0 +1,161 @@
+"""JSON numbers reach a model digit for digit, and a model leaves in its own JSON form."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from decimal import Decimal
+from typing import Annotated, Any
+
+import pytest
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    RootModel,
+    SecretStr,
+    ValidationError,
+    create_model,
+)
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.values.codec import describe
+from raytx.orchestrator.values.json_documents import (
+    json_form,
+    read_document,
+    read_model,
+    redacted_form,
+)
+
+
+def read(kind: Any, number: str, *, strict: bool = False) -> Any:
+    line = create_model("Line", __config__=ConfigDict(strict=strict), price=(kind, ...))
+    order: Any = create_model("Order", lines=(list[line], ...))  # type: ignore[valid-type]
+    found: Any = read_model(order, read_document(f'{{"lines": [{{"price": {number}}}]}}'.encode()))
+    return found.lines[0].price
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    "number",
+    [
+        "1.234567890123456789",
+        "99999999999999.99",
+        "19.90",
+        "0.1",
+        "-0.00",
+        "5.0",
+        "1E+3",
+        "20000000000000000000",
+        "9007199254740993.0",
+        "0." + "123456789" * 9,
+    ],
+)
+def test_a_decimal_field_gets_every_digit(number: str, *, strict: bool) -> None:
+    found = read(Decimal, number, strict=strict)
+    assert (type(found), found.as_tuple()) == (Decimal, Decimal(number).as_tuple())
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "expected"),
+    [
+        (int, "9007199254740993.0", 9007199254740993),
+        (int, "1.2345678901234567e+18", 1234567890123456700),
+        (int, "2.00", 2),
+        (int, "18446744073709551615", 2**64 - 1),
+        (float, "0.10000000000000001", 0.1),
+        (float, "19.90", 19.9),
+        (float, "20000000000000000000", 2e19),
+        (Any, "19.90", 19.9),
+        (Any, "1.2345678901234568e+18", 1.2345678901234568e18),
+        (Annotated[float, BeforeValidator(lambda price: price * 2.0)], "1.50", 3.0),
+    ],
+)
+def test_other_fields_get_the_value_in_their_own_type(
+    kind: Any, number: str, expected: Any
+) -> None:
+    found = read(kind, number)
+    assert (type(found), found) == (type(expected), expected)
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "problem"),
+    [
+        (int, "1.0000000000000000001", "fractional part"),
+        (int, "9007199254740993.5", "fractional part"),
+        (int, "20000000000000000000", "64 bits"),
+        (int, "-9223372036854775809", "64 bits"),
+        (Any, "20000000000000000000", "64 bits"),
+        (Any, "99999999999999.99", "more digits than a float keeps"),
+    ],
+)
+def test_a_number_that_cannot_be_kept_is_refused_with_its_field(
+    kind: Any, number: str, problem: str
+) -> None:
+    with pytest.raises(ValidationError) as caught:
+        read(kind, number)
+    assert describe(caught.value).startswith("lines.0.price: ")
+    assert problem in describe(caught.value)
+
+
+def test_a_model_without_types_names_the_member() -> None:
+    with pytest.raises(ValidationError) as caught:
+        read_model(RootModel[dict[str, Any]], read_document(b'{"a": [1, 99999999999999.99]}'))
+    assert describe(caught.value).startswith("a.1: ")
+
+
+@pytest.mark.parametrize(
+    ("number", "problem"),
+    [("1e-999999999", "small"), ("1e400", "large"), ("0." + "1" * 5000, "long")],
+)
+def test_the_parser_refuses_extreme_numbers(number: str, problem: str) -> None:
+    with pytest.raises(DefiniteError, match=f"line 1: a: .{{5,80}} is too {problem} for a number"):
+        read_document(f'{{"a": {number}}}'.encode())
+
+
+class Receipt(BaseModel):
+    model_config = ConfigDict(ser_json_bytes="hex", ser_json_timedelta="float")
+
+    total: Annotated[Decimal, PlainSerializer(lambda total: f"{total} EUR", when_used="json")]
+    rate: Decimal = Field(serialization_alias="exchangeRate")
+    signature: bytes
+    valid_for: timedelta
+    tags: set[str]
+    pins: dict[int, list[SecretStr]]
+    password: str = Field(serialization_alias="pw")
+    note: str
+
+
+RECEIPT = Receipt(
+    total=Decimal("19.90"),
+    rate=Decimal("1.234567890123456789"),
+    signature=b"\xff\x00",
+    valid_for=timedelta(minutes=1),
+    tags={"d", "b", "c", "a"},
+    pins={7: [SecretStr("1234")]},
+    password="open",
+    note="card 4242424242424242",
+)
+FORM = {
+    "total": "19.90 EUR",
+    "exchangeRate": "1.234567890123456789",
+    "signature": "ff00",
+    "valid_for": 60.0,
+    "tags": ["a", "b", "c", "d"],
+    "pins": {"7": ["[redacted]"]},
+    "pw": "open",
+    "note": "card 4242424242424242",
+}
+
+
+def test_a_model_leaves_in_the_form_that_it_defines() -> None:
+    assert json_form(RECEIPT) == FORM
+
+
+def test_secrets_are_revealed_on_request() -> None:
+    assert json_form(RECEIPT, reveal_secrets=True) == FORM | {"pins": {"7": ["1234"]}}
+
+
+def test_an_alias_does_not_hide_a_secret_from_redaction() -> None:
+    assert redacted_form(RECEIPT) == FORM | {"pw": "[redacted]", "note": "card [redacted]"}
