@@ -49,6 +49,12 @@ spec:
             - name: ray-worker
               image: example.com/orders:1
               envFrom: [{secretRef: {name: orders}}]
+              # KubeRay copies env, but not envFrom, to the init container that waits for the head
+              env:
+                - name: RAY_AUTH_MODE
+                  valueFrom: {secretKeyRef: {name: orders, key: RAY_AUTH_MODE}}
+                - name: RAY_AUTH_TOKEN
+                  valueFrom: {secretKeyRef: {name: orders, key: RAY_AUTH_TOKEN}}
               resources:
                 limits: {cpu: "2", memory: 4Gi}
 ---

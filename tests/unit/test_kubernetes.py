@@ -61,3 +61,16 @@ def test_a_mistake_is_found(right: str, wrong: str) -> None:
 def test_the_head_has_the_health_checks_that_the_doctor_recommends() -> None:
     for name, value in HEALTH_CHECKS.items():
         assert f'{{name: RAY_{name}, value: "{value}"}}' in TEXT
+
+
+def test_the_init_container_of_a_worker_gets_the_token() -> None:
+    """KubeRay gives `wait-gcs-ready` the `env` of the Ray container, but not its `envFrom`."""
+    secret, cluster, _ = yaml.safe_load_all(TEXT)
+    secrets = {secret["metadata"]["name"]: secret["stringData"]}
+    (group,) = cluster["spec"]["workerGroupSpecs"]
+    variables = group["template"]["spec"]["containers"][0].get("env", [])
+    references = {one["name"]: one["valueFrom"]["secretKeyRef"] for one in variables}
+    assert {name: secrets[one["name"]][one["key"]] for name, one in references.items()} == {
+        "RAY_AUTH_MODE": "token",
+        "RAY_AUTH_TOKEN": secret["stringData"]["RAY_AUTH_TOKEN"],
+    }
