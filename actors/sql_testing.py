@@ -104,6 +104,7 @@ class SqlServiceBench(ServiceBench):
         """Keep what the test has written, and undo what the block does not keep."""
         rows = dict(self.rows)
         try:
+            self._transaction.reread_constraints()
             self._transaction.keep()
             yield
         except BaseException:

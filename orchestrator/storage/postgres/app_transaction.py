@@ -1,8 +1,9 @@
 """A transaction in which an app's own SQL runs, one savepoint after the other.
 
 A savepoint is always open, so that a handler costs one round trip besides its own statements:
-`keep` or `undo`. The app's code sees the settings of its role, and nothing that an earlier handler
-has set. It cannot commit, and writes nothing outside the transaction.
+`keep` or `undo`. Both reset the session, so the app's code sees the settings of its role, and
+nothing that an earlier handler has set. It cannot commit, and writes nothing outside the
+transaction.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
 
 import psycopg
+from psycopg.adapt import AdaptersMap
 from psycopg.pq import TransactionStatus
 
 from raytx.orchestrator.storage.postgres.connection import Connection, user_error
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 READ_ONLY: Final = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
+_READ_WRITE: Final = "READ WRITE"
 _NO_IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = 0"
 _MUST_NOT_END: Final = (
     "must not end the transaction: return to keep the changes, raise to undo them"
@@ -36,10 +39,34 @@ ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 _FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
-_RESET: Final = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; DISCARD TEMP"
+# With `_RELEASE` this is DISCARD ALL, which cannot run in a transaction and would drop the
+# statements that psycopg has prepared
+_RESET: Final = (
+    "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
+)
+# What even a rollback leaves behind. It returns the statements that remain to be run.
+_RELEASE: Final = """
+SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
+FROM pg_prepared_statement() WHERE from_sql; DISCARD SEQUENCES"""
+# No statement returns constraints to their declared timing, so all are deferred and these are made
+# immediate by name. That needs access to the schema, and a name that no deferred constraint has.
+_INITIALLY_IMMEDIATE: Final = """
+SELECT string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ')
+        FILTER (WHERE has_name),
+    string_agg(oid::text, ', ') FILTER (WHERE NOT has_name AND contype = 't')
+FROM (
+    SELECT oid, conname, connamespace, contype, condeferred,
+        has_schema_privilege(connamespace, 'USAGE')
+            AND NOT bool_or(condeferred) OVER (PARTITION BY connamespace, conname) AS has_name
+    FROM pg_constraint WHERE condeferrable
+        AND connamespace <> pg_my_temp_schema() AND NOT pg_is_other_temp_schema(connamespace)
+) deferrables WHERE NOT condeferred"""
+_TRIGGER_ON_WRITTEN_TABLE: Final = """
+SELECT format('%I on %s', conname, conrelid::regclass) FROM pg_constraint
+JOIN pg_locks ON relation = conrelid AND pid = pg_backend_pid() AND mode = 'RowExclusiveLock'
+WHERE oid IN ({triggers})"""
 _SAVEPOINT: Final = "SAVEPOINT raytx_handler"
 _ENDING_METHODS: Final = ("commit", "rollback", "close")
-_FACTORIES: Final = ("row_factory", "cursor_factory", "server_cursor_factory")
 # By the beginning of their SQLSTATE: errors whose first line names objects, and quotes no value.
 # The text of P0, a RAISE, is the app's own.
 _WITHOUT_VALUES: Final = ("0A", "21", "23", "25", "3", "40", "42", "53", "54", "55", "57", "P0")
@@ -89,11 +116,23 @@ class AppTransaction:
         timeouts: Timeouts,
         settings: str,
         *,
-        mode: str = "READ WRITE",
+        mode: str = _READ_WRITE,
         first: str = "",
     ) -> None:
         self.connection, self.timeouts, self._settings = connection, timeouts, settings
-        connection.script(f"{_BEGIN.format(mode=mode)}; {first}; {_FORBID_COMMIT}; {self._next()}")
+        # Lists in SQL: the names of the deferrable constraints that are initially immediate, and
+        # the ids of such triggers that cannot be named
+        self._immediate = self._unnamed = None
+        begin, rest = _BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
+        if mode == _READ_WRITE:
+            script = f"{begin}; {_INITIALLY_IMMEDIATE}; {rest}"
+            self._immediate, self._unnamed = connection.first_row(script)
+        else:
+            connection.script(f"{begin}; {rest}")
+
+    def reread_constraints(self) -> None:
+        """Take note of constraints that were created or dropped; may raise `psycopg.Error`."""
+        self._immediate, self._unnamed = self.connection.first_row(_INITIALLY_IMMEDIATE)
 
     def call(self, handler: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code with psycopg's connection; `keep` or `undo` has to follow."""
@@ -111,17 +150,22 @@ class AppTransaction:
                 "the handler caught a database error and went on: put the statement that may fail "
                 "in `with db.transaction():`"
             )
+        if self._unnamed and (
+            late := self.connection.value(_TRIGGER_ON_WRITTEN_TABLE.format(triggers=self._unnamed))
+        ):
+            raise psycopg.ProgrammingError(
+                f"constraint trigger {late} would fire later than declared: give it a name that no "
+                "INITIALLY DEFERRED constraint in its schema has, and grant USAGE on that schema"
+            )
         with _without_values():
             # At COMMIT, a violation would fail the steps of other transactions too
-            self.connection.script(
-                f"SET CONSTRAINTS ALL IMMEDIATE; RELEASE {_SAVEPOINT}; {self._next()}"
-            )
+            self._next_savepoint(after="SET CONSTRAINTS ALL IMMEDIATE")
 
     def undo(self) -> None:
         """Undo what was written since the savepoint, and release its locks."""
         self._status()
         try:
-            self.connection.script(f"ROLLBACK TO {_SAVEPOINT}; {self.timeouts.statements}")
+            self._next_savepoint(after=f"ROLLBACK TO {_SAVEPOINT}")
         except psycopg.Error as error:
             raise TransactionLostError(f"lost its transaction ({type(error).__name__})") from None
 
@@ -133,15 +177,25 @@ class AppTransaction:
         """Undo all; the connection is as before the transaction, or else it is closed."""
         try:
             self._status()
-            self.connection.script(ROLLBACK)
+            self._release(after=ROLLBACK)
         except (psycopg.Error, TransactionLostError):
             self.connection.close()
 
-    def _next(self) -> str:
-        return (
-            f"{_RESET}; {self._settings}; {self.timeouts.statements}; "
-            f"SET CONSTRAINTS ALL DEFERRED; {_SAVEPOINT}"
+    def _next_savepoint(self, after: str) -> None:
+        immediate = f"SET CONSTRAINTS {self._immediate} IMMEDIATE" if self._immediate else ""
+        self._release(
+            after,
+            then=f"RELEASE {_SAVEPOINT}; {self._new_session()}; "
+            f"SET CONSTRAINTS ALL DEFERRED; {immediate}; {_SAVEPOINT}",
         )
+
+    def _new_session(self) -> str:
+        return f"{_RESET}; {self._settings}; {self.timeouts.statements}; {_FORBID_COMMIT}"
+
+    def _release(self, after: str, then: str = "") -> None:
+        _, remaining = self.connection.first_row(f"{after}; {_RELEASE}; {then}")
+        if remaining:
+            self.connection.script(remaining)
 
     def _status(self) -> TransactionStatus:
         status = self.connection.driver.info.transaction_status
@@ -185,15 +239,22 @@ def is_conflict(error: BaseException) -> bool:
 
 @contextmanager
 def _guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]]:
-    """Lend the connection itself: libraries check its type, and a cursor leads past a proxy."""
-    factories = {name: getattr(driver, name) for name in _FACTORIES}
+    """Lend the connection itself: libraries check its type, and a cursor leads past a proxy.
+
+    The borrower gets copies of the adapters and the lists of callbacks, and every attribute is
+    restored afterwards. psycopg has no public way to unregister an adapter.
+    """
+    adapters, attributes = AdaptersMap(driver.adapters), vars(driver)
+    before, limits = attributes.copy(), (driver.prepare_threshold, driver.prepared_max)
     try:
-        vars(driver).update(dict.fromkeys(_ENDING_METHODS, _refuse_to_end))
+        attributes.update({name: one.copy() for name, one in before.items() if type(one) is list})
+        attributes.update(dict.fromkeys(_ENDING_METHODS, _refuse_to_end), _adapters=adapters)
         yield driver
     finally:
-        vars(driver).update(factories)
-        for name in _ENDING_METHODS:
-            vars(driver).pop(name, None)
+        attributes.update(before)
+        for name in attributes.keys() - before.keys():
+            del attributes[name]
+        driver.prepare_threshold, driver.prepared_max = limits
 
 
 def _refuse_to_end() -> NoReturn:

@@ -110,6 +110,14 @@ class Connection(PostgresSql):
         """Run statements without values, in one round trip."""
         self._cursor.execute(statements.encode(), prepare=False)
 
+    def first_row(self, statements: str) -> Columns:
+        """Run a `script`; returns the only row of its first query."""
+        self.script(statements)
+        while self._cursor.rownumber is None and self._cursor.nextset():
+            pass
+        (row,) = self._cursor.fetchall()
+        return row
+
     def close(self) -> None:
         """Close it; the server undoes an open transaction."""
         self.driver.close()
