@@ -6,6 +6,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from psycopg.pq import Conninfo
 from typer.testing import CliRunner
 
 from postgres.test_days import PostgresLog
@@ -14,6 +15,7 @@ from raytx.loadgen.cli import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.url import has_password
 from raytx.orchestrator.transaction_log.reader import LogReader, Position
 
 
@@ -38,6 +40,18 @@ def test_a_password_stays_in_the_environment(given, shown, password):
     for again in (place_at(place.data), place_at(place.path)):
         assert (again.data, again.url.secrets().get("password")) == (shown, password)
     assert [one.read_text() for one in place.path.iterdir()] == [f"{shown}\n"]
+
+
+def test_every_secret_parameter_of_libpq_is_a_password():
+    hidden = [one.keyword.decode() for one in Conninfo.get_defaults() if one.dispchar == b"*"]
+    for name in {*hidden, "oauth_client_secret", "scram_client_key", "scram_server_key"}:
+        given = f"postgresql://ann@db/{name}?{name}=s3cret%3D&sslmode=require"
+        place = place_at(given)
+        assert place.data == f"postgresql://ann@db/{name}?sslmode=require"
+        assert place.url.secrets() == {name: "s3cret="}
+        assert has_password(given)
+        with pytest.raises(DefiniteError, match="begins with postgresql://"):
+            place_at(f"host=db {name}=s3cret")
 
 
 def test_another_node_has_the_password_from_its_own_environment():

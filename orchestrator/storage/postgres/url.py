@@ -19,13 +19,22 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 DEFAULT_SCHEMA: Final = "raytx"
 # In a directory: the URL of the deployment that it belongs to
 URL_FILE: Final = "database.url"
+# The parameters of libpq 18 that authenticate a client
+_SECRETS: Final = (
+    "password",
+    "sslpassword",
+    "oauth_client_secret",
+    "scram_client_key",
+    "scram_server_key",
+)
 # With or without the name of a driver, as SQLAlchemy has it; or libpq's other form, to refuse it
-_SCHEME = re.compile(r"\s*postgres(?:ql)?(?:\+\w+)?:/|(\w+=\S* +)+password=", re.IGNORECASE)
+_SCHEME = re.compile(
+    rf"\s*postgres(?:ql)?(?:\+\w+)?:/|(\w+=\S* +)+({'|'.join(_SECRETS)})=", re.IGNORECASE
+)
 _USER = re.compile(r"([^:/?]*)(?::([^/?]*))?@")
 _HOSTS = re.compile(r"((\[[^]]*]|[^:,/?\[]*)(:\d*)?(,|$))*")
 _OPTIONS = re.compile(r"([a-z_]+=[^&]*(&|$))*")
 _SCHEMA = re.compile(r"(?!pg_|public$)[a-z_][a-z0-9_]{0,62}")
-_SECRETS: Final = ("password", "sslpassword")
 
 
 class DatabaseUrl(NamedTuple):
