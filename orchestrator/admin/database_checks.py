@@ -111,9 +111,11 @@ def _commits(facts: Facts) -> Finding:
 
 def _fsync(facts: Facts) -> Finding:
     if not facts["fsync"]:
-        return Finding(
-            "database fsync", Health.BAD, "off", "set fsync = on: a power cut damages the data"
+        do = (
+            "set fsync = on, unless the storage makes commits durable by itself, as Neon's does: "
+            "otherwise a power cut damages the data"
         )
+        return Finding("database fsync", Health.WARN, "off", do)
     if not facts["full_page_writes"]:
         do = "set it to on, unless the storage writes 8 KiB atomically"
         return Finding("database fsync", Health.WARN, "full_page_writes is off", do)

@@ -87,7 +87,7 @@ def test_the_doctor_needs_no_rights(postgres, postgres_url):
     assert found == {
         "rights": "bad",
         "standby": "warn",
-        "database fsync": "bad",
+        "database fsync": "warn",
         "connections": "warn",
     }
 

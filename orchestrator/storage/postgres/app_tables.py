@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Statements that restore the session's settings: all, and those that end a dead owner's session
+# Statements that restore the session's settings: all, and those that decide when the server ends it
 _SETTINGS: Final = """
 SELECT 'SELECT ' || string_agg(one, ', '),
-    'SELECT ' || string_agg(one, ', ') FILTER (WHERE name ~ '^(tcp|idle)_')
+    'SELECT ' || string_agg(one, ', ') FILTER (WHERE name ~ '^(tcp|idle|transaction)_')
 FROM pg_settings, format('set_config(%L, %L, false)', name, setting) one
 WHERE source = 'session' AND name !~ '^transaction_(isolation|read_only|deferrable)'"""
 # It excludes nobody: it shows a successor which session has a turn open

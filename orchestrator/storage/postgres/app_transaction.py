@@ -28,7 +28,10 @@ T = TypeVar("T")
 
 READ_ONLY: Final = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _READ_WRITE: Final = "READ WRITE"
-_NO_IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = 0"
+# An audit and a test may take any time. The second setting exists since PostgreSQL 17.
+_NO_TIMEOUTS: Final = """SET idle_in_transaction_session_timeout = 0;
+SELECT set_config('transaction_timeout', '0', false)
+WHERE current_setting('transaction_timeout', true) IS NOT NULL"""
 _MUST_NOT_END: Final = (
     "must not end the transaction: return to keep the changes, raise to undo them"
 )
@@ -217,7 +220,7 @@ def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
         transaction = AppTransaction(
             connection,
             Timeouts(0, 0),
-            _NO_IDLE_TIMEOUT,
+            _NO_TIMEOUTS,
             mode=READ_ONLY,
             first=f"SET TRANSACTION SNAPSHOT '{moment}'",
         )
@@ -227,7 +230,7 @@ def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
 def begin_test(url: DatabaseUrl, timeouts: Timeouts) -> AppTransaction:
     """Begin a transaction on a new connection; errors as of `borrowed`."""
     try:
-        return AppTransaction(Connection(url, "test"), timeouts, _NO_IDLE_TIMEOUT)
+        return AppTransaction(Connection(url, "test"), timeouts, _NO_TIMEOUTS)
     except psycopg.Error as error:
         raise user_error(url, error) from error
 

@@ -19,6 +19,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Format
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.tables import Columns, Sql
 
 if TYPE_CHECKING:
@@ -49,6 +50,10 @@ SET idle_in_transaction_session_timeout = '10s';
 SET tcp_keepalives_idle = 2;
 SET tcp_keepalives_interval = 1;
 SET tcp_keepalives_count = 5;
+-- The second exists since PostgreSQL 17
+SELECT set_config(name, '0', false)
+FROM unnest('{{idle_session_timeout, transaction_timeout}}'::text[]) name
+WHERE current_setting(name, true) IS NOT NULL;
 SELECT set_config('synchronous_commit', 'on', false)
 WHERE current_setting('synchronous_commit') <> 'remote_apply'
 """
@@ -91,6 +96,7 @@ class Connection(PostgresSql):
         chosen["client_encoding"] = "UTF8"
         self.driver = psycopg.connect(autocommit=True, **chosen)
         try:
+            refuse_shared_session(self.driver, chosen)
             self._cursor = psycopg.RawCursor(self.driver)
             self._cursor.adapters.register_loader("text", _TextLoader)
             self._cursor.adapters.register_dumper(Array, _ArrayDumper)

@@ -21,6 +21,7 @@ import psycopg
 from raytx.orchestrator.core.ids import PARTITIONS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.postgres.connection import may_pass
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
@@ -161,6 +162,9 @@ def _lineage(connection: Connection) -> str:
     try:
         with connection.driver.transaction():
             return str(connection.value(f"SELECT {_LINEAGE}"))
-    except (psycopg.ProgrammingError, psycopg.NotSupportedError):
-        # Some managed servers hide these functions: there a restart counts as a failover
+    except psycopg.Error as error:
+        if may_pass(error):
+            raise
+        # Managed servers hide or refuse these functions (Aurora with SQLSTATE 55000). There a
+        # restart counts as a failover.
         return str(connection.value(f"SELECT {ORIGIN}"))

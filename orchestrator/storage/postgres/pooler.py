@@ -1,0 +1,81 @@
+"""Detect a connection pooler that shares server sessions between its clients.
+
+raytx sets parameters and prepares statements for a whole session. Behind PgBouncer in transaction
+or statement mode it would lose them, and other programs would get them. A pooler does not report
+its mode to ordinary clients, so two connections ask which server process they have.
+"""
+
+from __future__ import annotations
+
+import select
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Final
+
+import psycopg
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+# In a busy pool, two clients may keep their server processes for a few statements by chance
+ROUNDS: Final = 4
+# A pool in session mode that has no free session leaves the second connection waiting
+WAIT_MS_MAX: Final = 500
+# The SET is undone. It makes a proxy such as RDS Proxy pin the session, as raytx's own would.
+# PgBouncer sets a client's application_name, and leaves it to the next client that has none.
+_ASK: Final = (
+    b"SELECT pg_backend_pid(); BEGIN; SET search_path = ''; ROLLBACK; RESET application_name"
+)
+
+
+def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str, Any]) -> None:
+    """Check a new connection before anything is set on it; no session is changed.
+
+    Args:
+        driver: the connection, in autocommit mode.
+        options: those that it was opened with.
+
+    Raises:
+        psycopg.Error: `NotSupportedError` if its session is shared.
+    """
+    info = driver.info
+    # A pooler invents the process id that it announces, since cancel requests have to go to it
+    if (process := _process_of(driver)) == info.backend_pid:
+        return
+    same_pooler = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
+    options = {**options, **same_pooler, "target_session_attrs": "any"}
+    with closing(psycopg.connect(**options)) as other:
+        if _is_shared(driver, process, other):
+            raise psycopg.NotSupportedError(
+                "this is a connection pooler in transaction or statement mode, such as PgBouncer "
+                "with pool_mode = transaction, and raytx needs sessions of its own: connect to "
+                "PostgreSQL directly, or to a pool with pool_mode = session"
+            )
+    driver.execute(
+        "SELECT set_config('application_name', %s, false)", [options["application_name"]]
+    )
+
+
+def _is_shared(
+    driver: psycopg.Connection[Any], process: int, other: psycopg.Connection[Any]
+) -> bool:
+    """Whether the first connection loses its server process, or the other one gets it too."""
+    answer = select.poll()
+    answer.register(other, select.POLLIN)
+    for _ in range(ROUNDS):
+        other.pgconn.send_query(_ASK)
+        answer.poll(WAIT_MS_MAX)
+        # Twice, for a pool that hands out its two sessions in turn
+        if _process_of(driver) != process or _process_of(driver) != process:
+            return True
+        # A shared pool serves its clients in order, so by now it has served the other one
+        if not answer.poll(0):
+            return False
+        first, *_rest = iter(other.pgconn.get_result, None)
+        if first.ntuples and first.get_value(0, 0) == b"%d" % process:
+            return True
+    return False
+
+
+def _process_of(driver: psycopg.Connection[Any]) -> int:
+    ((process,),) = driver.execute(_ASK, prepare=False)
+    return int(process)

@@ -1,0 +1,99 @@
+"""PgBouncer: a pool that shares sessions is refused and left untouched; session mode works."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack, contextmanager
+
+import psycopg
+import pytest
+from typer.testing import CliRunner
+
+from postgres.owners import Log, Service, Stores, until
+from postgres.test_sql_service import Scripted
+from raytx import DefiniteError, connect
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.admin.database_checks import examine_database
+from raytx.orchestrator.storage.engines import place_at
+from raytx.testing import SqlServiceBench
+
+PORT = 6432
+REFUSAL = "PgBouncer with pool_mode = transaction"
+SESSION = """
+SELECT pg_backend_pid(), array(SELECT name FROM pg_prepared_statements),
+    array(SELECT name || '=' || setting FROM pg_settings ORDER BY 1)"""
+
+
+@pytest.fixture
+def pooler(postgres, postgres_url):
+    """Starts PgBouncer on a Unix socket beside the server's; yields the URL through it."""
+    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None and not os.environ.get("CI"):
+        pytest.skip("PgBouncer is not installed")
+
+    @contextmanager
+    def start(**settings):
+        folder = postgres.directory
+        settings |= {"unix_socket_dir": folder, "listen_port": PORT, "auth_type": "any"}
+        if os.getuid() == 0:
+            settings["user"] = "nobody"
+        (folder / "pool.ini").write_text(
+            f"[databases]\npostgres = host={folder} user=postgres\n[pgbouncer]\n"
+            + "".join(f"{name} = {value}\n" for name, value in settings.items())
+        )
+        socket = folder / f".s.PGSQL.{PORT}"
+        with subprocess.Popen([program, "--quiet", folder / "pool.ini"]) as process:
+            try:
+                until(lambda: psycopg.pq.PGconn.ping(f"host={folder} port={PORT}".encode()) == 0)
+                yield f"{postgres_url}&port={PORT}"
+            finally:
+                process.kill()
+                socket.unlink(missing_ok=True)
+
+    return start
+
+
+def sessions(url: str, count: int) -> list[tuple]:
+    """The state of so many server sessions of a pool in transaction mode."""
+    with ExitStack() as stack:
+        clients = [
+            stack.enter_context(psycopg.connect(place_at(url).url.conninfo)) for _ in range(count)
+        ]
+        return sorted(client.execute(SESSION).fetchone() for client in clients)
+
+
+@pytest.mark.parametrize(("size", "in_turn"), [(1, 0), (3, 0), (2, 1), (3, 1)])
+def test_transaction_mode_is_refused_and_no_session_changes(pooler, size, in_turn):
+    with pooler(pool_mode="transaction", default_pool_size=size, server_round_robin=in_turn) as url:
+        before = sessions(url, size)
+        (finding,) = examine_database(url)
+        assert (finding.health, REFUSAL in finding.found) == ("bad", True)
+        assert sessions(url, size) == before
+
+
+@pytest.mark.parametrize("mode", ["transaction", "statement"])
+def test_every_way_in_refuses_a_shared_session(pooler, postgres_url, tmp_path, mode):
+    place_at(postgres_url).create_stores(["stock"])
+    with pooler(pool_mode=mode) as url:
+        for way_in in (
+            lambda: connect(url, app="raytx.actors.shop:app"),
+            lambda: place_at(url).open_log("run"),
+            lambda: place_at(url).open_service("stock", "run"),
+            lambda: SqlServiceBench(Scripted(), url),
+        ):
+            with pytest.raises(DefiniteError, match=REFUSAL):
+                way_in()
+        for command in ("doctor --no-ray", "up", "status", "list", "audit", f"backup {tmp_path}/b"):
+            ended = CliRunner().invoke(cli, [*command.split(), "--data", url, "--json"])
+            assert (ended.exit_code > 0, REFUSAL in ended.output) == (True, True), command
+
+
+def test_session_mode_works_up_to_the_last_session_of_the_pool(pooler):
+    with pooler(pool_mode="session", default_pool_size=3) as url, Stores(url) as stores:
+        for kind in (Log, Service):
+            written = stores.open(kind).turn()
+            assert kind.stored(stores) == [written]
+        assert examine_database(url)[0].health == "ok"
+        assert stores.rows("SHOW application_name") == [("raytx/reader",)]
