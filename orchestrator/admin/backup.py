@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -45,6 +45,7 @@ class Backup(msgspec.Struct, frozen=True):
         open: how many of them had not ended; `raytx up` on the backup finishes them.
         bytes: length of the databases.
         seconds: how long the backup took.
+        left_out: the app's data that it does not contain.
     """
 
     source: str
@@ -53,15 +54,17 @@ class Backup(msgspec.Struct, frozen=True):
     open: int
     bytes: int
     seconds: float
+    left_out: list[str] = []
 
 
-def back_up(place: Place, target: Path, progress: Progress) -> Backup:
+def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[str] = ()) -> Backup:
     """Copy a deployment as it is at one moment.
 
     Args:
         place: a deployment may run on it, and is not delayed.
         target: the backup; a new or empty directory on a disk of this machine.
         progress: called from time to time; see `Progress`.
+        left_out: see `Backup`.
 
     Raises:
         DefiniteError: E_DATA_DIR: the target cannot be used, or its disk is full; E_STORE_REFUSED:
@@ -84,6 +87,7 @@ def back_up(place: Place, target: Path, progress: Progress) -> Backup:
             open=sum(counts.values()) - counts["committed"] - counts["aborted"],
             bytes=copied,
             seconds=round(time.monotonic() - began_s, 2),
+            left_out=list(left_out),
         )
         _write_marker(draft / MARKER, backup)
     return backup

@@ -16,6 +16,7 @@ from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import NEXT_SAMPLE, WEBHOOKS, Place, of_copy
+from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import LOG_KIND
 from raytx.orchestrator.transaction_log.reader import LogReader, Position
 
@@ -26,16 +27,22 @@ if TYPE_CHECKING:
 
 
 class Copied(msgspec.Struct, frozen=True):
-    """A complete copy, with the audits of the original and of itself."""
+    """A complete copy, with the audits of the original and of itself, and what it lacks."""
 
     source: str
     target: str
     before: AuditReport
     after: AuditReport
+    left_out: list[str] = []
 
 
 def copy_deployment(
-    source: Place, target: Place, app: App, progress: Callable[[str], None]
+    source: Place,
+    target: Place,
+    app: App,
+    progress: Callable[[str], None],
+    *,
+    tables_match: bool = False,
 ) -> Copied:
     """Audit a deployment, copy it, compare every row, and audit the copy.
 
@@ -44,9 +51,12 @@ def copy_deployment(
         target: a new or empty directory or schema.
         app: the deployment's.
         progress: called with what is being done.
+        tables_match: confirms that the target's database has the tables of each `SqlService` as
+            they were at the source's last commit.
 
     Raises:
-        DefiniteError: E_DATA_DIR_IN_USE, E_DATA_DIR, E_STORE_REFUSED; nothing is left of the copy.
+        DefiniteError: E_DATA_DIR_IN_USE, E_DATA_DIR, E_STORE_REFUSED, E_CONFIG; nothing is left of
+            the copy.
         IndefiniteError: E_UNREACHABLE; the copy is complete and unchecked, or not there.
     """
     if source.running() is not None:
@@ -66,12 +76,26 @@ def copy_deployment(
         draft = stack.enter_context(_draft(source, target))
         progress("auditing the original")
         before = _audited(source, app, "FROM")
+        left_out = own_tables_of(app)
+        if left_out and not tables_match and (before.open or not _same_tables(source, target)):
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"the copy would leave out {' and '.join(left_out)}. With tables of another moment "
+                "than its ledger, steps would be applied or rolled back twice. Restore those "
+                "tables in the database of TO as they were at the last commit of FROM, then "
+                "confirm that with --tables-match",
+            )
         with loaded(source, draft, lambda kind: progress(f"copying {kind}")):
             progress("comparing every row")
             _compare(source, draft)
             progress("auditing the copy")
             after = _audited(draft, app, "the copy")
-    return Copied(source.data, target.data, before, after)
+    return Copied(source.data, target.data, before, after, left_out)
+
+
+def own_tables_of(app: App) -> list[str]:
+    """Describe the app's own tables, which no copy or backup contains."""
+    return [f"the tables of SqlService {one.name!r}" for one in app.services if one.has_own_tables]
 
 
 @contextmanager
@@ -101,6 +125,12 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
     except BaseException:
         target.unload()
         raise
+
+
+def _same_tables(source: Place, target: Place) -> bool:
+    """Whether handlers find the same tables at both places: their URLs differ only in `schema`."""
+    one, other = find_url(source.data), find_url(target.data)
+    return one is not None and other is not None and one.conninfo == other.conninfo
 
 
 def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:

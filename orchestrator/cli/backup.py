@@ -12,14 +12,16 @@ import typer
 from rich.text import Text
 
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json, existing
+from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json, existing, import_app
 from raytx.orchestrator.cli.output import print_note, print_result, report_errors
+from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.telemetry.event_log import iso
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raytx.orchestrator.admin.backup import Backup
+    from raytx.orchestrator.storage.place import Place
 
 
 def backup(
@@ -31,6 +33,7 @@ def backup(
     """Copy the data as it is at one moment into a directory, with the deployment up or down.
 
     Transactions continue meanwhile. `raytx up --data TO` starts a deployment on the copy.
+    The tables of a SqlService are not copied.
 
     Example: raytx backup /backups/orders-monday --data orders
     """
@@ -42,17 +45,27 @@ def backup(
         to = to.expanduser().resolve()
         for path in unfinished_backups(to.parent):
             print_note(f"{path} is the rest of a backup that was killed: delete it")
-        if place.is_shared:
-            print_note("only the tables of raytx are copied, not those of a SqlService")
+        left_out = _left_out(place)
         with interrupted_by_sigterm(), output.progress_bar() as progress:
             made = back_up(
                 place,
                 to,
                 lambda name, done, total: progress(f"{name}, MiB", done >> 20, total >> 20),
+                left_out,
             )
         print_result(
             {"backup": str(to), **msgspec.to_builtins(made)}, _text(made, to), as_json=as_json
         )
+
+
+def _left_out(place: Place) -> list[str]:
+    from raytx.orchestrator.admin.copy import own_tables_of  # noqa: PLC0415
+
+    try:
+        return own_tables_of(import_app(place, None, "")) if place.is_shared else []
+    except DefiniteError:
+        # A backup must work on a machine without the app's packages
+        return ["the tables of any SqlService (the app cannot be imported)"]
 
 
 def _text(made: Backup, to: Path) -> Text:
@@ -61,6 +74,10 @@ def _text(made: Backup, to: Path) -> Text:
     return Text(
         f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
         f"{made.transactions:,} transactions{still_open}; {size} in {made.seconds} s"
+        + "".join(
+            f"\nleft out: {one}; to restore them with their ledger, back up the whole database"
+            for one in made.left_out
+        )
     )
 
 

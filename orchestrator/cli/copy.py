@@ -34,11 +34,19 @@ def copy(
     ],
     *,
     app: AppPath = None,
+    tables_match: Annotated[
+        bool,
+        typer.Option(
+            "--tables-match",
+            help="Confirm that TO's database has the SqlService tables as of FROM's last commit.",
+        ),
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Copy a stopped deployment from a directory into PostgreSQL, or back.
 
     Both are audited and compared row by row. Open transactions continue when the copy starts.
+    The tables of a SqlService are not copied.
 
     Example: raytx copy orders postgresql://shop@db/orders
     """
@@ -51,11 +59,18 @@ def copy(
             raise DefiniteError(
                 ErrorCode.CONFIG, f"--app: {place.data} names none, and the audit needs it"
             )
-        made = copy_deployment(place, place_at(target), import_app(place, app, ""), print_note)
+        made = copy_deployment(
+            place,
+            place_at(target),
+            import_app(place, app, ""),
+            print_note,
+            tables_match=tables_match,
+        )
         text = (
             f"from {made.source}: {_audited(made.before)}\n"
             f"to {made.target}: {_audited(made.after)}\n"
-            "every row is the same; start only one of the two from now on"
+            + "".join(f"left out: {one}\n" for one in made.left_out)
+            + "every row is the same; start only one of the two from now on"
         )
         print_result(msgspec.to_builtins(made), Text(text), as_json=as_json)
 

@@ -122,7 +122,7 @@ class Connection(PostgresSql):
         while self._cursor.rownumber is None and self._cursor.nextset():
             pass
         (row,) = self._cursor.fetchall()
-        return row
+        return tuple(row)
 
     def close(self) -> None:
         """Close it; the server undoes an open transaction."""

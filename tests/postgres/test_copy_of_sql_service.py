@@ -1,0 +1,97 @@
+"""Backups and copies lack the tables of a `SqlService`: they say so, and need a confirmation."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+import pytest
+from typer.testing import CliRunner
+
+from postgres.owners import NOW, PARTITION
+from postgres.test_sql_service import Database, Job, Scripted
+from raytx import App, Saga, Step
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.core.ids import make_id
+from raytx.orchestrator.core.records import AppendRequest, Begun, EpochRecord, TakeRequest
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.postgres.days import DAY_MS
+from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.values.codec import encode_plain
+
+step = Step(name="x", service="scripted", request=lambda given: given.input, compensation="undo")
+app = App(services=[Scripted()], sagas=[Saga(name="job", input=Job, steps=[step])])
+LEFT_OUT = "the tables of SqlService 'scripted'"
+
+
+@pytest.fixture
+def database(postgres_url):
+    with Database(postgres_url) as made:
+        deploy(made, f"{__name__}:app")
+        yield made
+
+
+def deploy(database: Database, path: str) -> None:
+    record = (1, 1, "stopped", "n", "run", path, [], {}, this_process())
+    database.place.write_record(DeploymentRecord(*record, keeper=False, services=[], shards=1))
+
+
+def begin_transaction(database: Database) -> None:
+    with closing(LogStore(database.place.open_log("run"), "run", DAY_MS)) as log:
+        (epoch,) = log.take(TakeRequest(1, 0, "shard", [PARTITION], 1, "run"), NOW).epochs
+        txn, given = make_id(NOW, PARTITION, epoch, 1), encode_plain({"number": 1})
+        begun = Begun(txn, "key", bytes(16), "job", 1, given, NOW, NOW + 1, 1)
+        log.append([AppendRequest(1, 0, "shard", 1, [EpochRecord(epoch, begun)])], NOW)
+
+
+def raytx(*words) -> tuple[int, str]:
+    ended = CliRunner().invoke(cli, list(map(str, words)))
+    return ended.exit_code, ended.stdout if "--json" in words else " ".join(ended.output.split())
+
+
+def another_schema(database: Database) -> str:
+    return database.data.replace("&schema=", "&schema=copy_")
+
+
+def test_a_backup_names_what_it_leaves_out(database, tmp_path):
+    code, text = raytx("backup", tmp_path / "one", "--data", database.data)
+    assert (code, f"left out: {LEFT_OUT}" in text) == (0, True)
+    assert json.loads((tmp_path / "one" / "backup.json").read_text())["left_out"] == [LEFT_OUT]
+
+    for path, left_out in [
+        ("raytx.actors.shop:app", []),
+        ("not_on_this_machine:app", ["the tables of any SqlService (the app cannot be imported)"]),
+    ]:
+        deploy(database, path)
+        _, text = raytx("backup", tmp_path / path, "--data", database.data, "--json")
+        assert json.loads(text)["left_out"] == left_out
+
+
+def test_a_backup_returns_to_postgresql_only_with_the_flag(database, tmp_path):
+    target = another_schema(database)
+    assert raytx("backup", tmp_path / "backup", "--data", database.data)[0] == 0
+    code, text = raytx("copy", tmp_path / "backup", target)
+    assert (code > 0, LEFT_OUT in text, "--tables-match" in text) == (True, True, True)
+    assert not place_at(target).exists()
+
+    code, text = raytx("copy", tmp_path / "backup", target, "--tables-match", "--json")
+    assert (code, json.loads(text)["left_out"]) == (0, [LEFT_OUT])
+
+
+def test_a_copy_beside_its_tables_needs_no_flag_while_nothing_is_open(database):
+    code, text = raytx("copy", database.data, another_schema(database))
+    assert (code, f"left out: {LEFT_OUT}" in text) == (0, True)
+
+
+def test_a_copy_with_open_transactions_needs_the_flag(database):
+    begin_transaction(database)
+    assert "--tables-match" in raytx("copy", database.data, another_schema(database))[1]
+    assert raytx("copy", database.data, another_schema(database), "--tables-match")[0] == 0
+
+
+def test_a_copy_into_another_database_needs_the_flag(database):
+    target = another_schema(database).replace("/postgres?", "/template1?")
+    assert "--tables-match" in raytx("copy", database.data, target)[1]
+    assert not place_at(target).exists()
