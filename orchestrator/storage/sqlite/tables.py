@@ -7,7 +7,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain, takewhile
+from itertools import chain
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -62,7 +62,8 @@ _PURGEABLE = (
     "SELECT txn, step, state FROM ledger WHERE (txn, step) > (?, ?) AND txn < ? "
     "ORDER BY txn, step LIMIT ?"
 )
-_START: Final = ("", "")
+_START: Final[tuple[str, str]] = ("", "")
+_END: Final[tuple[str, str]] = (AFTER_HEX, "")
 
 
 class SqliteSql(Sql):
@@ -329,11 +330,18 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
 
         The others (of a transaction that is parked for weeks) remain below the base, and are
         deleted with their transaction. Only the index shows whether one of them is missing.
+
+        The pass stops at the transaction that expires next. Stopping at any that has not expired
+        would let an id from a clock that was ahead keep all later records.
         """
         base: int = self.meta("base_sequence")
+        expiring = self.sql.rows(
+            "SELECT begun_sequence FROM transactions WHERE txn >= ? ORDER BY txn LIMIT 1",
+            (oldest_id(watermark_ms),),
+        )
         rows = self.sql.rows(
             "SELECT sequence, data FROM records WHERE sequence >= ? ORDER BY sequence LIMIT ?",
-            (base, limit),
+            (base, max(min(limit, expiring[0][0] - base), 0) if expiring else limit),
         )
         of = {sequence: decode_record(data).record.transaction for sequence, data in rows}
         known = {
@@ -342,15 +350,11 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
                 "SELECT txn FROM transactions WHERE txn IN", list(dict.fromkeys(of.values()))
             )
         }
-        oldest = oldest_id(watermark_ms)
-        passed = list(
-            takewhile(lambda sequence: of[sequence] < oldest or of[sequence] not in known, of)
-        )
         self._execute(
             "DELETE FROM records WHERE sequence = ?",
-            [(sequence,) for sequence in passed if of[sequence] not in known],
+            [(sequence,) for sequence, txn in of.items() if txn not in known],
         )
-        self._execute(_SET_META, [("base_sequence", base + len(passed))])
+        self._execute(_SET_META, [("base_sequence", base + len(rows))])
 
 
 class SqliteServiceTables(SqliteTables, SqlServiceTables):
@@ -370,8 +374,11 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     def __init__(self, path: Path, service: str, run: str, **options: Any) -> None:
         super().__init__(path, service_kind(service), run, **options)
-        # Up to this key, only open and exempt rows are left
-        self._purged_to: tuple[str, str] = _START
+        # The purge has passed all rows up to this key
+        self._purged_to = _START
+        # Rows from this key on may have become purgeable since it passed them
+        self._next_pass = _END
+        self._has_passed_all = True
         self._exempt: Collection[str] = ()
         self._has_deleted = False
         with self._checking():
@@ -393,8 +400,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         # The purge has passed these rows while they were open or not there: it goes back to them
         written = [row[0] for row in changes.new + changes.replaced]
         written += [row[4] for row in changes.finished]
-        if written:
-            self._purged_to = min(self._purged_to, (min(written), ""))
+        if written and (oldest := (min(written), "")) < self._purged_to:
+            self._next_pass = min(self._next_pass, oldest)
 
     def commit(self) -> None:
         super().commit()
@@ -402,14 +409,17 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     def rollback(self) -> None:
         if self._has_deleted:
-            self._purged_to, self._has_deleted = _START, False
+            self._next_pass, self._has_deleted = _START, False
         super().rollback()
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         if exempt is not self._exempt and any(txn not in exempt for txn in self._exempt):
             # Rows that were exempt may be purged now
-            self._purged_to = _START
+            self._next_pass = _START
         self._exempt, end = exempt, oldest_id(watermark_ms)
+        # A pass is finished first: going back at once, it might never get beyond many open rows
+        if self._has_passed_all:
+            self._purged_to, self._next_pass = min(self._purged_to, self._next_pass), _END
         if self._purged_to[0] >= end:
             return False
         found = self.sql.rows(_PURGEABLE, (*self._purged_to, end, PURGE_ROWS_MAX))
@@ -422,7 +432,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
             self._has_deleted = True
             self._execute("DELETE FROM ledger WHERE txn = ? AND step = ?", gone)
             self._execute(_SET_META, [(PURGED, 1)])
-        self._purged_to = found[-1][:2] if len(found) == PURGE_ROWS_MAX else (end, "")
+        self._has_passed_all = len(found) < PURGE_ROWS_MAX
+        self._purged_to = (end, "") if self._has_passed_all else found[-1][:2]
         return bool(gone)
 
 
