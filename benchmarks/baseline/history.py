@@ -40,7 +40,10 @@ def write_history(
     """
     workload = orders.workload_of(Plan(orders=transactions, lines=plan.lines, seed=plan.seed))
     clock = _Past(time.time_ns() // 1_000_000 - span_ms, span_ms - MARGIN_MS, transactions)
+    # The log is idle for a period first, since a new log has no watermark until then
+    clock.written = -2 * transactions
     with BaselineStores(data, clock.now_ms, span_ms) as stores:
+        clock.written = 0
         for number, seed in enumerate(workload.seed_inputs()):
             stores.load_seed_data(f"{workload.run}-books-{number}", seed)
         writer = OrderWriter(stores)

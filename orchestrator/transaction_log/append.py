@@ -87,10 +87,10 @@ class Batch:
         index: of transactions by saga, outcome, code and service.
         last_record: sequence of the newest record in the log.
         now_ms: Unix ms.
+        watermark_ms: the retention watermark.
 
     Attributes:
         last_record: sequence of the newest record, with those of the batch.
-        oldest_begun: the lowest transaction id that the batch has begun.
     """
 
     def __init__(
@@ -102,14 +102,14 @@ class Batch:
         index: TimeIndex,
         last_record: int,
         now_ms: int,
+        watermark_ms: int,
     ) -> None:
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_act = memory.last_act
         self._bound, self._stored, self._acts = known
         self._changes, self._index = changes, index
         self.last_record = last_record
-        self.oldest_begun: str | None = None
-        self._now_ms = now_ms
+        self._now_ms, self._watermark_ms = now_ms, watermark_ms
         self._admitting = True
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
@@ -206,7 +206,7 @@ class Batch:
             self._parked[record.transaction] = 0
         committed = transaction.decided.decision is Decision.COMMIT
         state = State.COMMITTED if committed else State.ABORTED
-        ended_ms = ended_at_ms(record, self._now_ms)
+        ended_ms = ended_at_ms(record, self._now_ms, self._watermark_ms)
         self._changes.ended.append((int(state), self._store(record), ended_ms, record.transaction))
         self._ended[record.transaction] = transaction, ended_ms
         del self._open[record.transaction]
@@ -321,8 +321,6 @@ class Batch:
     def _store_begun(self, record: Begun) -> None:
         txn, partition = record.transaction, partition_of(record.transaction)
         sequence = self._store(record)
-        if self.oldest_begun is None or txn < self.oldest_begun:
-            self.oldest_begun = txn
         self._bound[record.key], self._new[txn] = txn, record
         self._open[txn] = OpenTransaction(partition, sequence)
         self._index.add(saga_term(record.saga), txn)
@@ -421,10 +419,11 @@ def act_row(number: int, act: Act, now_ms: int) -> Columns:
     return number, act.transaction, now_ms, crc, data
 
 
-def ended_at_ms(record: Ended, now_ms: int) -> int:
+def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
     """When a transaction ended, Unix ms: by its shard's clock, unless that is far behind.
 
     The retention period begins then and is counted by the log's clock. With a time that lies too
-    far back, a key would be forgotten as soon as its transaction has ended.
+    far back, a key would be forgotten as soon as its transaction has ended. The log's own clock
+    may be behind the watermark too, which then stands still for at least the retention period.
     """
-    return record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms
+    return max(record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms, watermark_ms)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import began_ms_of, oldest_id
 from raytx.orchestrator.core.messages import SCHEMA_VERSION, ActKind
 from raytx.orchestrator.core.records import (
     Act,
@@ -37,6 +36,7 @@ from raytx.orchestrator.storage.tables import (
     SupersededError,
 )
 from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
+from raytx.orchestrator.transaction_log.watermark import Watermark
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -44,9 +44,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-WATERMARK_EVERY_MS = 1_000
-# After time spent down, the watermark catches up: it rises at most 1/8 faster than real time.
-CATCH_UP = 8
 # Operator actions are kept for more than a year.
 ACTS_KEPT_MS = 400 * 24 * 3_600_000
 _NO_SHARD = ShardProgress("", "", 0, 0)
@@ -74,10 +71,10 @@ class LogStore:
         self, tables: LogTables, run: str, retention_ms: int, *, clock: Callable[[], int] = boot_ms
     ) -> None:
         self.tables, self._run, self._retention_ms = tables, run, retention_ms
-        # When the watermark rose last, or the log was opened.
-        self._clock, self._risen_ms = clock, clock()
+        self._clock = clock
         self._memory: LogMemory
-        self._last_record = self._watermark_ms = 0
+        self._watermark: Watermark
+        self._last_record = 0
         try:
             self._load()
         except BaseException:
@@ -96,8 +93,8 @@ class LogStore:
 
     @property
     def watermark_ms(self) -> int:
-        """The retention watermark, durable, Unix ms: services may forget what began before it."""
-        return self._watermark_ms
+        """The retention watermark, Unix ms: services may forget what began before it."""
+        return self._watermark.ms
 
     def parked_codes(self) -> list[list[str]]:
         """The codes of parked steps, a list per open transaction; safe to call from any thread."""
@@ -151,7 +148,7 @@ class LogStore:
             StoreError, StaleMemoryError, SupersededError: the process must end without answering.
         """
         if request.deployment_run != self._run:
-            return TakeReply(SCHEMA_VERSION, [], [], self._watermark_ms, 0, self._exempt)
+            return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
         return self._on_reserved_space(lambda: self._take(request, now_ms))
 
     def register_store(self, name: str, uuid: str, sequence: int) -> str:
@@ -186,13 +183,13 @@ class LogStore:
 
     def purge(self, now_ms: int, limit: int) -> int:
         """Delete some transactions that ended before the watermark; see `LogTables.purge`."""
-        with self._turn() as changes:
-            watermark_ms = self._raise_watermark(now_ms, changes)
-            acts_before_ms = min(watermark_ms, now_ms - ACTS_KEPT_MS)
-            forgotten = self.tables.purge(self._watermark_ms, acts_before_ms, limit)
+        with self._turn():
+            durable_ms = self._watermark.ms
+            self._watermark.advance(now_ms)
+            acts_before_ms = min(self._watermark.ms, now_ms - ACTS_KEPT_MS)
+            forgotten = self.tables.purge(durable_ms, acts_before_ms, limit)
         if forgotten:
             self._index = TimeIndex()
-        self._publish(watermark_ms)
         return forgotten
 
     def close(self) -> None:
@@ -203,7 +200,7 @@ class LogStore:
         self, requests: Sequence[AppendRequest], now_ms: int, *, admitting: bool
     ) -> list[AppendReply]:
         with self._turn() as changes:
-            watermark_ms = self._raise_watermark(now_ms, changes)
+            self._watermark.advance(now_ms)
             fresh = [self._is_fresh(request) for request in requests]
             known = self._look_up([r for r, wanted in zip(requests, fresh, strict=True) if wanted])
             batch = Batch(
@@ -213,6 +210,7 @@ class LogStore:
                 index=self._index,
                 last_record=self._last_record,
                 now_ms=now_ms,
+                watermark_ms=self._watermark.ms,
             )
             results = [
                 batch.apply(r, admitting=admitting) if wanted else None
@@ -221,13 +219,12 @@ class LogStore:
             batch.finish()
             self._save_sequences(requests, changes)
         self._last_record = batch.last_record
-        self._publish(watermark_ms, batch.oldest_begun)
         return [
             AppendReply(
                 SCHEMA_VERSION,
                 answers or [],
-                self._watermark_ms,
-                self._exempt,
+                self._watermark.ms,
+                self._watermark.exempt,
                 answers is None,
                 self._memory.pauses.version,
             )
@@ -236,7 +233,7 @@ class LogStore:
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
         with self._turn() as changes:
-            watermark_ms = self._raise_watermark(now_ms, changes)
+            self._watermark.advance(now_ms)
             restarts = self._count_take(request, changes)
             owners = self._new_owners(request)
             changes.owners = [(partition, *owner) for partition, owner in owners.items()]
@@ -254,15 +251,14 @@ class LogStore:
                 for one in self.tables.stored(open_ids)
             ]
         self._owners.update(owners)
-        self._publish(watermark_ms)
         stored.sort(key=lambda transaction: transaction.begun.transaction)
         return TakeReply(
             SCHEMA_VERSION,
             [owners[partition].epoch for partition in request.partitions],
             stored,
-            self._watermark_ms,
+            self._watermark.ms,
             restarts,
-            self._exempt,
+            self._watermark.exempt,
             self._memory.pauses,
         )
 
@@ -286,6 +282,7 @@ class LogStore:
         self.tables.begin()
         try:
             yield changes
+            self._watermark.save(changes)
             self.tables.write(changes)
             self.tables.commit()
         except SupersededError:
@@ -314,10 +311,8 @@ class LogStore:
         self._memory = memory = self.tables.recover()
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_record = self.tables.meta("last_record")
-        self._watermark_ms = self.tables.meta("watermark_ms")
+        self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
-        self._watermark_due_ms = 0
-        self._exempt: list[str] = self._exempt_below(self._watermark_ms)
 
     def _change_pause(self, act: Act, now_ms: int) -> bool:
         paused = {(one.saga, one.service): one for one in self.pauses.paused}
@@ -407,42 +402,3 @@ class LogStore:
                 transaction.recoveries = 1 if progress else transaction.recoveries + 1
                 transaction.taken_sequence = self._last_record
                 changes.recovered.append((transaction.recoveries, transaction.taken_sequence, txn))
-
-    def _raise_watermark(self, now_ms: int, changes: LogChanges) -> int:
-        """Raise the watermark once a second; the new one counts once the transaction is durable."""
-        if self._watermark_due_ms - WATERMARK_EVERY_MS <= now_ms < self._watermark_due_ms:
-            return self._watermark_ms
-        self._watermark_due_ms = now_ms + WATERMARK_EVERY_MS
-        holding = min(
-            (txn for txn, transaction in self._open.items() if not transaction.parked), default=None
-        )
-        candidate = now_ms - self._retention_ms
-        if holding is not None:
-            candidate = min(candidate, began_ms_of(holding))
-        # A jump of the wall clock must not make the log forget keys. A new log has none.
-        if self._watermark_ms:
-            elapsed_ms = self._clock() - self._risen_ms
-            candidate = min(candidate, self._watermark_ms + elapsed_ms + elapsed_ms // CATCH_UP)
-        if candidate <= self._watermark_ms:
-            return self._watermark_ms
-        changes.meta.append(("watermark_ms", candidate))
-        return candidate
-
-    def _publish(self, watermark_ms: int, oldest_begun: str | None = None) -> None:
-        """Return this watermark, which is durable now, and its exceptions with every reply."""
-        # A shard whose clock is behind has begun a transaction with an id below the watermark.
-        late = oldest_begun is not None and oldest_begun < oldest_id(watermark_ms)
-        rose = watermark_ms != self._watermark_ms
-        if rose:
-            self._risen_ms = self._clock()
-        if rose or late:
-            self._watermark_ms, self._exempt = watermark_ms, self._exempt_below(watermark_ms)
-        elif self._exempt:
-            self._exempt = [
-                txn for txn in self._exempt if txn in self._open or txn in self._unsettled
-            ]
-
-    def _exempt_below(self, watermark_ms: int) -> list[str]:
-        """The transactions below the watermark that services must not forget."""
-        oldest = oldest_id(watermark_ms)
-        return sorted(txn for txn in (*self._open, *self._unsettled) if txn < oldest)

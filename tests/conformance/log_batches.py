@@ -158,6 +158,7 @@ class LogBatches:
         while self.store.purge(model.now_ms, PURGE_LIMIT) == PURGE_LIMIT:
             pass
         self._follow_watermark()
+        model.exempt()
         kept = {one.begun.transaction for one in self.store.tables.stored(list(model.transactions))}
         gone = model.transactions.keys() - kept
         same("purged too early", gone - model.expired(model.watermark_ms), set())
@@ -195,7 +196,8 @@ class LogBatches:
         model, found = self.model, self.store.watermark_ms
         highest = model.highest_watermark_ms(self.retention_ms)
         assert model.watermark_ms <= found <= highest, "the watermark falls, or rises too far"
-        model.watermark_ms = found
+        if found > model.watermark_ms:
+            model.watermark_ms, model.published = found, set()
 
     def _requests(self) -> list[AppendRequest]:
         rng = self.rng

@@ -62,6 +62,8 @@ class LogModel:
         # By shard: incarnation, sequence.
         self.newest: dict[int, tuple[str, int]] = {}
         self.watermark_ms = 0
+        # What has been exempt under this watermark
+        self.published: set[str] = set()
         self.now_ms = 0
         self.acts: list[Act] = []
         self.pauses = NOTHING_PAUSED
@@ -134,13 +136,14 @@ class LogModel:
         del self.keys[self.transactions.pop(txn).begun.key]
 
     def exempt(self) -> list[str]:
-        """Return open transactions below the watermark."""
+        """Publish the transactions that were open below the watermark since it last rose."""
         oldest = oldest_id(self.watermark_ms)
-        return sorted(
+        self.published.update(
             txn
             for txn, entry in self.transactions.items()
             if (not entry.ended or entry.unsettled) and txn < oldest
         )
+        return sorted(self.published)
 
     def stored(self, txn: str) -> StoredTransaction:
         """Return a transaction as the log returns it."""
@@ -268,7 +271,7 @@ class LogModel:
 
     def _end_ms(self, at_ms: int) -> int:
         """Return when retention begins: at the end, or now where that is more than a minute ago."""
-        return self.now_ms if at_ms < self.now_ms - 60_000 else at_ms
+        return max(self.now_ms if at_ms < self.now_ms - 60_000 else at_ms, self.watermark_ms)
 
     def _state(self, entry: Entry) -> State:
         if entry.decided is None:

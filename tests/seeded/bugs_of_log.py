@@ -8,6 +8,7 @@ from seeded.patching import Bug, Edit
 
 _BATCH = "raytx.orchestrator.transaction_log.append:Batch"
 _STORE = "raytx.orchestrator.transaction_log.store:LogStore"
+_WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
 _TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
 _ANY_OWNER = Edit(
     f"{_BATCH}.apply", " or owner.epoch != epoch or owner.incarnation != incarnation", ""
@@ -22,7 +23,7 @@ _CANCEL_UNBOUND = Edit(
 )
 _ANY_SEQUENCE = Edit(f"{_STORE}._is_fresh", "if request.sequence <= last:", "if False:")
 _ANY_ID = Edit(f"{_BATCH}._begins_now", "return epoch_of(", "return True or epoch_of(")
-_NONE_EXEMPT = Edit(f"{_STORE}._exempt_below", "return sorted(", "return [] and sorted(")
+_NONE_EXEMPT = Edit(f"{_WATERMARK}._exempt_below", "return sorted(", "return [] and sorted(")
 
 LOG: Final = (
     Bug(
@@ -115,7 +116,7 @@ LOG: Final = (
         "the watermark passes what is open",
         "the watermark rises above transactions that have not ended",
         "90",
-        (Edit(f"{_STORE}._raise_watermark", "if holding is not None:", "if False:"), _NONE_EXEMPT),
+        (Edit(f"{_WATERMARK}.advance", "if holding is not None:", "if False:"), _NONE_EXEMPT),
     ),
     Bug(
         "no transaction is exempt",

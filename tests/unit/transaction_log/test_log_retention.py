@@ -57,7 +57,10 @@ def test_a_parked_transaction_is_exempt_instead(log: Log) -> None:
     reply = sole(log.store.append([log.request()], NOW + 64_000))
     assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
     assert log.store.purge(NOW + 66_000, 100) == 0
-    assert sole(log.store.append([log.request(Ended(txn, NOW))], NOW + 68_000)).exempt == []
+    reply = sole(log.store.append([log.request(Ended(txn, NOW))], NOW + 68_000))
+    assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
+    reply = sole(log.store.append([log.request()], NOW + 69_000))
+    assert (reply.watermark_ms, reply.exempt) == (NOW + 59_000, [])
 
 
 def test_what_begins_below_the_watermark_is_exempt_at_once(log: Log) -> None:
@@ -84,23 +87,6 @@ def test_the_watermark_never_falls(log: Log) -> None:
     log.reopen()
     assert sole(log.store.append([log.request()], NOW)).watermark_ms == NOW + 50_000
     assert log.store.watermark_ms == NOW + 50_000
-
-
-def test_a_wall_clock_that_jumps_makes_nothing_be_forgotten(log: Log) -> None:
-    elapsed_ms = 5_000_000
-    log.retention_ms, log.clock = 10_000, lambda: elapsed_ms
-    log.reopen()
-    # The first watermark of a log may be anything.
-    log.take()
-    txn = log.begin("k")
-    log.append(decided(txn, COMMIT), Ended(txn, NOW))
-    seen = []
-    for jump_ms in (1_000, 365 * DAY, 366 * DAY, 2 * DAY):
-        elapsed_ms += 1_000
-        seen.append(sole(log.store.append([log.request()], NOW + jump_ms)).watermark_ms - NOW)
-        log.reopen()
-        assert log.store.purge(NOW + jump_ms, 10) == 0
-    assert seen == [-9_000, -7_875, -6_750, -5_625]
 
 
 def test_the_watermark_catches_up_once_what_held_it_has_ended(log: Log) -> None:

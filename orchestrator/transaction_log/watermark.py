@@ -1,0 +1,139 @@
+"""The retention watermark: the log and the ledgers may forget what began and ended before it.
+
+Transactions are dated by the wall clock, which may be wrong, so the retention period is measured in
+the log's running time instead. The log keeps the lowest reading of the wall clock of each period,
+advanced by the time that has elapsed since. The watermark stays one period below those of the
+current and the previous period, and so below the date of every transaction that is younger than a
+period.
+
+With a steady clock that is the present time less the period. A step forwards, or downtime, which
+looks the same, is ignored for one to two periods. After a step backwards the watermark stands still
+until it is a period behind again. A new log has no watermark during its first period, so a clock
+that is corrected by then leaves none in the future.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from raytx.orchestrator.core.ids import began_ms_of, oldest_id
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
+
+WATERMARK_EVERY_MS: Final = 1_000
+_STATE: Final = "retention"
+
+
+class _State(msgspec.Struct, array_like=True):
+    """What is stored beside the watermark.
+
+    Attributes:
+        previous_ms: the present time by the lowest reading of the previous period, Unix ms.
+        current_ms: the same of the current period; None before the first reading.
+        period_ms: how long the log has run in the current period.
+        ended: exempt transactions that have ended since the watermark last rose.
+    """
+
+    previous_ms: int
+    current_ms: int | None = None
+    period_ms: int = 0
+    ended: list[str] = []
+
+
+class Watermark:
+    """The watermark and its exceptions; like the log's memory, load it again after a failed turn.
+
+    Args:
+        tables: have the stored watermark.
+        memory: the log's; it is read at every call.
+        retention_ms: the retention period.
+        clock: elapsed real time in ms, from any beginning.
+
+    Attributes:
+        ms: Unix ms; it never falls, and is 0 until something can have expired.
+        exempt: the transactions below the watermark that services must not forget, sorted.
+            The list only grows under one watermark. Services get the lists in any order and join
+            them, so a delayed longer list would exempt a transaction whose rows they have purged,
+            and its perform would run again.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED, the stored state is damaged.
+    """
+
+    def __init__(
+        self, tables: LogTables, memory: LogMemory, retention_ms: int, clock: Callable[[], int]
+    ) -> None:
+        self._open, self._unsettled = memory.open, memory.unsettled
+        self._retention_ms = retention_ms
+        self._clock, self._read_at_ms = clock, clock()
+        self._due_ms = 0
+        self._has_risen = self._has_changed = False
+        self.ms: int = tables.meta("watermark_ms")
+        self._state = _load(tables) or _State(self.ms + retention_ms if self.ms else 0)
+        self.exempt = self._exempt_below()
+
+    def advance(self, now_ms: int) -> None:
+        """Raise the watermark, once a second or when the wall clock is set; `save` must follow."""
+        if self._due_ms - WATERMARK_EVERY_MS <= now_ms < self._due_ms:
+            return
+        self._due_ms, self._has_changed = now_ms + WATERMARK_EVERY_MS, True
+        candidate = self._lowest_time_ms(now_ms) - self._retention_ms
+        holding = min(
+            (txn for txn, transaction in self._open.items() if not transaction.parked), default=None
+        )
+        if holding is not None:
+            candidate = min(candidate, began_ms_of(holding))
+        if candidate > self.ms:
+            self.ms, self._has_risen = candidate, True
+
+    def save(self, changes: LogChanges) -> None:
+        """Update the exempt list after a turn's other changes, and add what must be stored."""
+        state = self._state
+        if self._has_risen:
+            changes.meta.append(("watermark_ms", self.ms))
+            state.ended = []
+        elif self.exempt:
+            ended = [
+                txn for txn in self.exempt if txn not in self._open and txn not in self._unsettled
+            ]
+            if ended != state.ended:
+                state.ended, self._has_changed = ended, True
+        # A shard whose clock is behind may begin a transaction with an id below the watermark.
+        if self._has_risen or (changes.begun and min(changes.begun)[0] < oldest_id(self.ms)):
+            self.exempt = self._exempt_below()
+        if self._has_changed:
+            changes.meta.append((_STATE, msgspec.msgpack.encode(state)))
+        self._has_risen = self._has_changed = False
+
+    def _lowest_time_ms(self, now_ms: int) -> int:
+        """Record a reading of the wall clock; return the present time by the lowest recent one."""
+        state, read_at_ms = self._state, self._clock()
+        elapsed_ms, self._read_at_ms = max(read_at_ms - self._read_at_ms, 0), read_at_ms
+        current_ms = now_ms
+        if state.current_ms is not None:
+            current_ms = min(now_ms, state.current_ms + elapsed_ms)
+        state.period_ms += elapsed_ms
+        if state.period_ms < self._retention_ms:
+            state.previous_ms, state.current_ms = state.previous_ms + elapsed_ms, current_ms
+        else:
+            state.previous_ms, state.current_ms, state.period_ms = current_ms, now_ms, 0
+        return min(state.previous_ms, current_ms)
+
+    def _exempt_below(self) -> list[str]:
+        oldest = oldest_id(self.ms)
+        held = (*self._open, *self._unsettled, *self._state.ended)
+        return sorted(txn for txn in held if txn < oldest)
+
+
+def _load(tables: LogTables) -> _State | None:
+    """Return the stored state; a new log has none, and neither has one of an earlier release."""
+    stored = tables.meta(_STATE)
+    try:
+        return None if stored is None else msgspec.msgpack.decode(stored, type=_State)
+    except (msgspec.MsgspecError, TypeError, ValueError) as error:
+        raise tables.damaged(f"it is damaged: its meta value {_STATE!r}: {error}") from error
