@@ -242,7 +242,7 @@ class LogStore:
                 for partition, owner in owners.items()
                 if owner != self._owners.get(partition)
             }
-            self._count_recoveries(taken, changes)
+            self._count_recoveries(taken, changes, crashed=restarts > 0)
             asked = set(request.partitions)
             held = self._open | self._unsettled
             open_ids = [txn for txn, transaction in held.items() if transaction.partition in asked]
@@ -394,11 +394,15 @@ class LogStore:
             owners[partition] = owner
         return owners
 
-    def _count_recoveries(self, taken: set[int], changes: LogChanges) -> None:
-        """Count the recoveries of taken transactions: how many in a row brought no new record."""
+    def _count_recoveries(self, taken: set[int], changes: LogChanges, *, crashed: bool) -> None:
+        """Count the shard crashes that each taken transaction has seen since its last record.
+
+        The first start of a shard in a run follows a stop or a deploy, and does not count. A
+        transaction that crashes its shard will do so again in this run.
+        """
         for txn, transaction in self._open.items():
             if transaction.partition in taken:
                 progress = transaction.last_sequence > transaction.taken_sequence
-                transaction.recoveries = 1 if progress else transaction.recoveries + 1
+                transaction.recoveries = (0 if progress else transaction.recoveries) + crashed
                 transaction.taken_sequence = self._last_record
                 changes.recovered.append((transaction.recoveries, transaction.taken_sequence, txn))

@@ -61,6 +61,8 @@ class LogModel:
         self.keys: dict[str, str] = {}
         # By shard: incarnation, sequence.
         self.newest: dict[int, tuple[str, int]] = {}
+        # By shard: its first incarnation in this run.
+        self.first: dict[int, str] = {}
         self.watermark_ms = 0
         # What has been exempt under this watermark
         self.published: set[str] = set()
@@ -88,6 +90,7 @@ class LogModel:
         """Give partitions to an incarnation; return their open transactions."""
         if self.newest.get(shard, ("", 0))[0] != incarnation:
             self.newest[shard] = (incarnation, 0)
+        has_crashed = self.first.setdefault(shard, incarnation) != incarnation
         taken = {
             p for p in partitions if self.owners.get(p, (-1, 0, ""))[::2] != (shard, incarnation)
         }
@@ -102,7 +105,7 @@ class LogModel:
             if (entry.ended and not entry.unsettled) or partition_of(txn) not in partitions:
                 continue
             if partition_of(txn) in taken and not entry.ended:
-                entry.recoveries = 1 if entry.progress else entry.recoveries + 1
+                entry.recoveries = (0 if entry.progress else entry.recoveries) + has_crashed
                 entry.progress = False
             found.append(self.stored(txn))
         return found

@@ -337,6 +337,17 @@ def test_recoveries_rise_only_without_progress(log: Log) -> None:
     assert counts == [1, 2, 3, 1, 2, 3, 1]
 
 
+def test_a_new_run_is_no_crash_and_keeps_the_count_of_earlier_ones(log: Log) -> None:
+    log.take("a")
+    txn = log.id()
+    log.append(begun(txn, "k"), incarnation="a")
+    counts = []
+    for run, incarnations in (("1", "b"), ("2", "c"), ("3", "def"), ("4", "gh")):
+        log.reopen(run)
+        counts.append([stored(log.take(name, run=run), txn).recoveries for name in incarnations])
+    assert counts == [[0], [0], [0, 1, 2], [2, 3]]
+
+
 def test_partitions_move_between_shards(log: Log) -> None:
     log.take()
     txn = log.begin("k")
