@@ -54,6 +54,13 @@ class OverloadedError(RefusedForNowError):
         return type(self), (self.message, self.retry_after_ms), self.__dict__
 
 
+class MissingResultsError(KeyError):
+    """The transaction has committed, but none of its results is available."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
 class InvariantViolation(BaseException):
     """A state that the protocol forbids: the process must end, not go on."""
 

@@ -129,6 +129,7 @@ def _outcome(
         "key": submission.key,
         "transaction": "",
         "results": {},
+        "results_missing": False,
         "service": "",
         "step": "",
     }
@@ -144,7 +145,8 @@ def _outcome(
     return result | {
         "status": str(outcome.status),
         "transaction": outcome.transaction,
-        "results": redact(outcome.results),
+        "results": redact(outcome.results) if outcome.has_results else None,
+        "results_missing": outcome.results_missing,
         "code": outcome.code,
         "message": redact(outcome.message),
         "service": outcome.service,

@@ -18,6 +18,7 @@ from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
+    MissingResultsError,
     OverloadedError,
     RaytxError,
     RefusedForNowError,
@@ -30,6 +31,7 @@ _SHOWN = (
     "key",
     "transaction",
     "results",
+    "results_missing",
     "code",
     "message",
     "service",
@@ -57,6 +59,8 @@ class Outcome:
         status: COMMITTED or ABORTED.
         code, message: why it aborted: a stable code and a text for a person.
         service, step, attempts: where it aborted, if a step was the reason.
+        results_missing: whether the result of a committed step is unavailable, because the step is
+            parked, its service was removed, or the retention period is over.
     """
 
     transaction: str
@@ -68,10 +72,12 @@ class Outcome:
     step: str = ""
     attempts: int = 0
     encoded: tuple[StepResult, ...] = field(default=(), repr=False)
+    results_missing: bool = False
 
     def __repr__(self) -> str:
         """Show every field with a value, and the results; secrets are redacted."""
-        shown = {name: getattr(self, name) for name in _SHOWN} | {"status": str(self.status)}
+        names = [name for name in _SHOWN if name != "results" or self.has_results]
+        shown = {name: getattr(self, name) for name in names} | {"status": str(self.status)}
         fields = ", ".join(f"{name}={redact(value)!r}" for name, value in shown.items() if value)
         return f"Outcome({fields})"
 
@@ -81,8 +87,22 @@ class Outcome:
         return self.status is OutcomeKind.COMMITTED
 
     @property
+    def has_results(self) -> bool:
+        """Whether `results` can be read: false only for a commit whose results are all missing."""
+        return bool(self.encoded) or not self.results_missing
+
+    @property
     def results(self) -> dict[str, Any]:
-        """The result of each prepared step by its name, as plain data; empty after an abort."""
+        """The result of each prepared step by its name, as plain data; empty after an abort.
+
+        Raises:
+            MissingResultsError: the transaction has committed, but all of its results are missing.
+        """
+        if not self.has_results:
+            raise MissingResultsError(
+                f"transaction {self.transaction} has committed, but its results are not available: "
+                "check `outcome.has_results` first, and query the services for their state"
+            )
         return {item.step: decode_plain(item.result) for item in self.encoded}
 
 
@@ -264,5 +284,6 @@ def from_message(message: OutcomeMessage, key: str) -> tuple[Outcome | None, Ray
         message.step,
         message.attempts,
         tuple(message.results),
+        message.incomplete,
     )
     return outcome, None

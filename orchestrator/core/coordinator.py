@@ -81,7 +81,8 @@ class Coordinator:
     Args:
         sagas: definitions by (name, version).
         open_max: how many transactions may be open before new ones are refused.
-        quarantine_after: recoveries in a row without progress that make a transaction suspect; see
+        services: names of the deployed services; those that the sagas use may be left out.
+        quarantine_after: crashes in a row without progress that make a transaction suspect; see
             `recovery`.
         flow_control: how much may be sent to a service that does not answer well.
 
@@ -96,6 +97,7 @@ class Coordinator:
         sagas: Mapping[tuple[str, int], Saga],
         *,
         open_max: int,
+        services: Iterable[str] = (),
         quarantine_after: int = 5,
         flow_control: FlowControlPolicy = FLOW_CONTROL,
     ) -> None:
@@ -132,7 +134,8 @@ class Coordinator:
         self._timers = Timers()
         self._open = OpenTransactions()
         self._protocol = TwoPhaseCommit(self._timers, self._open, flow_control)
-        self._recovery = Recovery(self._open, self._protocol, sagas, quarantine_after)
+        deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
+        self._recovery = Recovery(self._open, self._protocol, sagas, deployed, quarantine_after)
         self._paused = admission.Paused(NOTHING_PAUSED)
         self._operator_actions = OperatorActions(self._open, self._protocol, self._recovery)
 
@@ -499,7 +502,7 @@ class Coordinator:
         if not txn.begun_durable:
             # The log may still bind the key to another transaction
             txn.subscribers.append(subscriber)
-        elif subscriber.fits(txn.begun.fingerprint):
+        elif self._recovery.fits(subscriber, txn.begun):
             self._recovery.join(txn, [subscriber])
         else:
             reject_key_conflict(self._protocol.effects, subscriber.caller, txn.id)

@@ -259,6 +259,8 @@ class OutcomeMessage(Wire, frozen=True):
     step: str = ""
     attempts: int = 0
     retry_after_ms: int = 0
+    # COMMITTED: `results` lacks the result of at least one step
+    incomplete: bool = False
 
 
 class OutcomeBatch(Wire, frozen=True):

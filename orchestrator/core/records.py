@@ -59,6 +59,9 @@ class Decided(Wire, frozen=True, tag="decided"):
     service: str = ""
     step: str = ""
     attempts: int = 0
+    # Of a commit: `Saga.outline`, which says where the results are whatever is deployed later.
+    # Empty in data formats 1 to 3 as they were first released
+    outline: str = ""
 
 
 class Ended(Wire, frozen=True, tag="ended"):
@@ -127,7 +130,7 @@ class StoredTransaction(Wire, frozen=True):
     decided: Decided | None = None
     ended_ms: int = 0
     parked: list[Parked] = []  # noqa: RUF012
-    # Recoveries in a row without a new record, including this one
+    # Crashes of its shard since its last record; stops and deploys do not count
     recoveries: int = 0
     # Only those whose ledger does not agree yet
     resolved: list[Resolved] = []  # noqa: RUF012

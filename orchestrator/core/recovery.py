@@ -6,24 +6,38 @@ restores all of them at once, and `RecoveryQueue` gives them out for resumption 
 with a limit on how many are active. One that makes no progress (its service is down) stops counting
 after a while, so that it does not hold up the others.
 
-**Quarantine.** A transaction that was open at `quarantine_after` recoveries in a row without a new
+**Quarantine.** A transaction that was open at `quarantine_after` crashes in a row without a new
 record may be what crashes its shard, or may only have been open beside the one that does. Such
 suspects are tried one at a time: marked in the log, then resumed while the other suspects wait. A
 suspect that does no harm loses its mark. A shard that finds a mark after a crash quarantines that
-transaction: no user code runs for it any more. Commits and rollbacks need no user code in the
-shard, so they wait for no trial: a committed suspect is tried when it has a request to build.
+transaction: no user code runs for it any more. After a stop or a deploy it repeats the trial
+instead. Commits and rollbacks need no user code in the shard, so they wait for no trial: a
+committed suspect is tried when it has a request to build.
+
+**Results.** Only the ledgers store results. To report a commit that has ended, the shard sends its
+commits again, to the steps that the decision names: the saga may have been edited or removed since.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from pydantic import BaseModel
+
+from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.effects import LogEvent, Subscriber, ask_to_retry, reject_key_conflict
-from raytx.orchestrator.core.ids import began_ms_of, partition_of
-from raytx.orchestrator.core.records import Decided, Decision, Parked, State, StoredTransaction
-from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of, partition_of
+from raytx.orchestrator.core.records import (
+    Begun,
+    Decided,
+    Decision,
+    Parked,
+    State,
+    StoredTransaction,
+)
+from raytx.orchestrator.core.saga import Saga, steps_of
 from raytx.orchestrator.core.transaction import OpenTransactions, Phase, Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -47,7 +61,8 @@ class Recovery:
         open_transactions: of the shard.
         protocol: moves them forward.
         sagas: definitions by (name, version).
-        quarantine_after: recoveries in a row without progress that make a transaction suspect.
+        services: names of the deployed services.
+        quarantine_after: crashes in a row without progress that make a transaction suspect.
     """
 
     def __init__(
@@ -55,10 +70,12 @@ class Recovery:
         open_transactions: OpenTransactions,
         protocol: TwoPhaseCommit,
         sagas: Mapping[tuple[str, int], Saga],
+        services: Collection[str],
         quarantine_after: int,
     ) -> None:
         self._open, self._protocol = open_transactions, protocol
-        self._sagas, self._quarantine_after = sagas, quarantine_after
+        self._sagas, self._services, self._quarantine_after = sagas, services, quarantine_after
+        self._newest = admission.newest(sagas.values())
         self._queue = RecoveryQueue()
         protocol.request_trial = self._request_trial
         # By id, in the order of their trials
@@ -109,6 +126,19 @@ class Recovery:
                 if txn.begun_durable and not txn.queued:
                     self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
         self._protocol.report_outcome(txn)
+
+    def fits(self, subscriber: Subscriber, begun: Begun) -> bool:
+        """Whether a caller means this transaction.
+
+        After a deploy the same input may have another encoding, for example if its model has gained
+        a field with a default. So the stored input is also compared as it would be encoded now.
+        """
+        if subscriber.fits(begun.fingerprint):
+            return True
+        txn, saga = self._open.by_id.get(begun.transaction), self._newest.get(begun.saga)
+        if saga is None or (txn is not None and (txn.suspect or txn.quarantined)):
+            return False
+        return subscriber.fits(fingerprint_of(saga.name, saga.encode_again(begun.input)))
 
     def on_parked(self, record: Parked) -> None:
         """A Parked record is durable: if it marks the suspect on trial, resume that one."""
@@ -163,7 +193,7 @@ class Recovery:
             suspect = self._suspects.pop(next(iter(self._suspects)))
             if self._is_open(suspect.txn):
                 self._trial = suspect
-                why = f"open at {self._quarantine_after} or more recoveries without progress"
+                why = f"open at {self._quarantine_after} or more crashes without progress"
                 self._mark(suspect.txn, ErrorCode.SUSPECT, f"{why}: tried alone")
 
     def _end_trial(self, txn: Transaction) -> None:
@@ -186,7 +216,9 @@ class Recovery:
         if txn.may_be_parked:
             self._open.update_slot(txn)
         mark = next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
-        if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED):
+        # The mark is a record, so `recoveries` counts the crashes since the trial began
+        is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
+        if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:
             txn.quarantined = True
             if mark == ErrorCode.SUSPECT:
                 self._mark(
@@ -195,21 +227,33 @@ class Recovery:
                     "its shard crashed while it was tried alone: no user code runs for it",
                 )
         pending = PendingRecovery(txn, stored)
-        txn.suspect = self._is_suspect(txn, stored)
+        txn.suspect = (
+            (is_interrupted or stored.recoveries >= self._quarantine_after)
+            and not txn.ended
+            and _needs_user_code(txn, stored)
+        )
+        if is_interrupted:
+            # Until its next trial, a crash must not be blamed on it
+            self._unmark(txn)
         if not pending.may_resume:
             self._request_trial(txn, stored)
         return pending
 
-    def _is_suspect(self, txn: Transaction, stored: StoredTransaction) -> bool:
-        return (
-            stored.recoveries >= self._quarantine_after
-            and not txn.ended
-            and _needs_user_code(txn, stored)
-        )
+    def _definition_of(self, stored: StoredTransaction) -> Saga | None:
+        """The deployed saga or, for a commit that has ended, one with the steps that it had."""
+        begun = stored.begun
+        saga = self._sagas.get((begun.saga, begun.version))
+        if stored.state is not State.COMMITTED or stored.decided is None:
+            return saga
+        outline = stored.decided.outline
+        if not outline or (saga is not None and saga.outline == outline):
+            return saga
+        steps = [step for step in steps_of(outline) if step.service in self._services]
+        return Saga(name=begun.saga, input=_NoInput, steps=steps) if steps else None
 
     def _transaction_of(self, stored: StoredTransaction) -> Transaction:
         begun, now_ms = stored.begun, self._protocol.now_ms
-        saga = self._sagas.get((begun.saga, begun.version))
+        saga = self._definition_of(stored)
         txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)])
         # `recovered`: any prepare may have been sent. The ledgers repeat the votes they have stored
         txn.begun_durable = txn.recovered = txn.queued = True
@@ -274,6 +318,7 @@ class Recovery:
             ErrorCode.UNKNOWN_SAGA,
             f"saga {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app",
         )
+        self._protocol.report_outcome(txn)
 
     def _is_on_trial(self, txn: Transaction) -> bool:
         return self._trial is not None and self._trial.txn is txn
@@ -296,8 +341,12 @@ class Recovery:
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
     ) -> Iterable[Subscriber]:
         """The subscribers that mean this transaction; the others are refused."""
+        # The input of a quarantined transaction may crash its validators
+        is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
         for subscriber in subscribers:
-            if subscriber.fits(stored.begun.fingerprint):
+            if subscriber.fits(stored.begun.fingerprint) or (
+                is_harmless and self.fits(subscriber, stored.begun)
+            ):
                 yield subscriber
             else:
                 reject_key_conflict(
@@ -308,18 +357,17 @@ class Recovery:
         """Whether the outcome can be reported without asking the services for results.
 
         A committed transaction has results, which only the ledgers store. Below the watermark they
-        may have forgotten them, and the outcome is reported without.
+        may have forgotten them, and the outcome says that they are missing.
         """
         if stored.state is State.COMMITTED:
-            undefined = (stored.begun.saga, stored.begun.version) not in self._sagas
-            return undefined or began_ms_of(stored.begun.transaction) < watermark_ms
+            is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
+            return is_expired or self._definition_of(stored) is None
         return stored.state is State.ABORTED
 
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
-        txn = Transaction(stored.begun, None, 0)
-        txn.decided = decided
+        txn = Transaction(stored.begun, None, 0, decided=decided, recovered=True)
         for subscriber in subscribers:
             self._protocol.effects.outcomes.append(
                 (subscriber.caller, outcome_of(txn, subscriber.caller.number))
@@ -336,6 +384,10 @@ class PendingRecovery(NamedTuple):
     def may_resume(self) -> bool:
         """Whether it has work to do without a trial: a decided suspect sends its commits."""
         return not self.txn.suspect or self.stored.decided is not None
+
+
+class _NoInput(BaseModel):
+    """The input model of a saga that only collects results."""
 
 
 class _Suspect(NamedTuple):

@@ -48,6 +48,7 @@ __all__ = [
     "decode_plain",
     "describe",
     "encode_plain",
+    "steps_of",
 ]
 
 DEADLINE_MS_DEFAULT = 30_000
@@ -207,6 +208,8 @@ class Saga:
     performs: tuple[Step, ...] = field(init=False)
     # The preparing steps that name a step in `after`
     dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
+    # The preparing steps with their services, stored with every commit: see `steps_of`
+    outline: str = field(init=False)
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
@@ -234,6 +237,9 @@ class Saga:
                 name: tuple(step for step in self.prepares if name in step.after)
                 for name in self.by_name
             },
+        )
+        object.__setattr__(
+            self, "outline", " ".join(f"{step.name}@{step.service}" for step in self.prepares)
         )
 
     def validate_input(self, data: Any) -> BaseModel:
@@ -347,6 +353,13 @@ class Saga:
         except ValidationError as error:
             raise self._misfit(error) from None
 
+    def encode_again(self, payload: bytes) -> bytes:
+        """Encode a stored input as today's model would; unchanged if it does not fit that model."""
+        try:
+            return encode_plain(self.decode_input(payload))
+        except Exception:  # noqa: BLE001 - a user's validator may raise anything
+            return payload
+
     def _check_kept(self, model: BaseModel, payload: bytes) -> None:
         try:
             check_unchanged(model, self.decode_input(payload))
@@ -369,6 +382,14 @@ class Saga:
             ErrorCode.INVALID_INPUT,
             f"{self.name}: the input is nested deeper than {NESTING_MAX} levels",
         )
+
+
+def steps_of(outline: str) -> list[Step]:
+    """The steps of a `Saga.outline`: enough to repeat their commits, but not to prepare them."""
+    return [
+        Step(name=name, service=service, request=lambda _: None, compensation="rollback")
+        for name, _, service in (item.partition("@") for item in outline.split())
+    ]
 
 
 def _definition(message: str) -> DefiniteError:

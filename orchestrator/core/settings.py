@@ -107,7 +107,7 @@ class Settings(_Strict):
     quarantine_after: int = Field(
         default=5,
         ge=1,
-        description=("after this many recoveries without progress, a transaction is tried alone"),
+        description="after this many shard crashes without progress, a transaction is tried alone",
     )
     repeats_per_s: int = Field(
         default=100,

@@ -315,6 +315,10 @@ def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
         for name, p in txn.steps.items()
         if p.result and not p.step.after_commit
     ]
+    if txn.recovered and (
+        txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
+    ):
+        return OutcomeMessage(number, txn.id, _COMMITTED, results, incomplete=True)
     return OutcomeMessage(number, txn.id, _COMMITTED, results)
 
 

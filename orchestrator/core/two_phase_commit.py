@@ -354,7 +354,8 @@ class TwoPhaseCommit:
         assert txn.saga is not None
         txn.votes_missing -= 1
         if not txn.votes_missing:
-            self._decide(txn, Decided(txn.id, Decision.COMMIT, self.now_ms))
+            decided = Decided(txn.id, Decision.COMMIT, self.now_ms, outline=txn.saga.outline)
+            self._decide(txn, decided)
             return
         for step in txn.saga.dependents[progress.step.name]:
             if txn.deciding is None and is_ready(txn, step):
@@ -403,7 +404,7 @@ class TwoPhaseCommit:
         )
 
     def _on_finish_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        if reply.status is not _ACK:
+        if reply.status is not _ACK and not _has_no_result(txn, progress, reply):
             self._on_not_acknowledged(txn, progress, reply)
             return
         progress.phase, progress.due_ms = _DONE, NEVER_MS
@@ -686,3 +687,11 @@ class TwoPhaseCommit:
     def _add_log_event(self, log_event: LogEvent) -> None:
         # `effects` is another object in every call, so its list cannot be passed to `FlowControl`
         self.effects.log_events.append(log_event)
+
+
+def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:
+    """Whether a commit that was repeated only to fetch its result found no committed row.
+
+    That happens if the step was added to the saga after the transaction had ended.
+    """
+    return txn.ended and reply.status is Status.VIOLATION and not progress.resolved

@@ -29,9 +29,15 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         str | None, Meta(description="The idempotency key; null in answers to requests by id.")
     ] = None
     results: Annotated[
-        dict[str, Any],
-        Meta(description="Of a commit: what each step that prepared returned, by its name."),
+        dict[str, Any] | None,
+        Meta(
+            description="Of a commit: what each step that prepared returned, by its name; null if "
+            "all results are missing."
+        ),
     ] = {}
+    results_missing: Annotated[
+        bool, Meta(description="Of a commit: the result of at least one step is unavailable.")
+    ] = False
     code: Annotated[
         str, Meta(description="Of an abort: the service's code, or one of raytx (E_...).")
     ] = ""
@@ -74,7 +80,8 @@ def as_document(outcome: Outcome) -> Transaction:
         transaction=outcome.transaction,
         status=outcome.status.value,
         key=outcome.key or None,
-        results=outcome.results,
+        results=outcome.results if outcome.has_results else None,
+        results_missing=outcome.results_missing,
         code=outcome.code,
         message=outcome.message,
         service=outcome.service,

@@ -213,6 +213,7 @@ class Shard(Actor):
         self._core = Coordinator(
             {(saga.name, saga.version): saga for saga in app.sagas},
             open_max=self._settings.open_transactions_max,
+            services=app.by_service,
             quarantine_after=self._settings.quarantine_after,
             flow_control=self._settings.flow_control(),
         )

@@ -205,7 +205,7 @@ ANSWERS: Final = (
         "a submit joins a transaction with another input",
         "a submit's input is not compared with that of the transaction that it joins",
         "42-43 44",
-        (Edit(f"{_CORE}._join", "elif subscriber.fits(txn.begun.fingerprint):", "elif True:"),),
+        (Edit(f"{_CORE}._join", "elif self._recovery.fits(subscriber, txn.begun):", "elif True:"),),
     ),
     Bug(
         "outcome without results",

@@ -288,6 +288,13 @@ def test_a_suspect_whose_partition_came_back_is_not_marked_for_its_earlier_self(
     assert not bench.tick(INTERVAL_MS).records
 
 
+def test_a_trial_that_a_deploy_interrupted_is_repeated() -> None:
+    (mark,) = suspects(1).adopted.records
+    bench = CoreBench(adopted=[stored_transaction(1, recoveries=0, parked=[mark])])
+    assert codes(bench.adopted) == [("Parked", ""), ("Parked", "E_SUSPECT")]
+    assert sent(bench.stored(bench.adopted)) == [("a", "PREPARE", 1)]
+
+
 def test_other_marks_do_not_begin_a_trial() -> None:
     bench = suspects(1)
     (mark,) = bench.adopted.records

@@ -39,6 +39,7 @@ async def test_a_submit_returns_the_outcome(client):
         "status": "COMMITTED",
         "key": "order-1",
         "results": {"pay": {"left_minor": 5}},
+        "results_missing": False,
         "code": "",
         "message": "",
         "service": "",
