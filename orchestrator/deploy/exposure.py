@@ -26,6 +26,6 @@ def warnings_of(address: str, *, with_token: bool) -> list[str]:
     text = (
         f"Ray's authentication is off, and {address} is not on loopback: everybody who can reach "
         "that port can run code as this user. Start the cluster with RAY_AUTH_MODE=token, or "
-        "close its ports to others (docs/security.md)"
+        "close its ports to others"
     )
     return [text]

@@ -12,6 +12,8 @@ def is_loopback(host: str) -> bool:
         host: an address, with or without brackets, or a name; without its port.
     """
     try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
+        # Before Python 3.13, `is_loopback` is false for an IPv4-mapped address
+        address = ipaddress.ip_address(host.strip("[]"))
+        return (getattr(address, "ipv4_mapped", None) or address).is_loopback
     except ValueError:
         return host.lower() == "localhost"

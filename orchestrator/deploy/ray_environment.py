@@ -24,6 +24,8 @@ KEPT = (
 )
 _UV = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 SETTINGS = {
+    # On Linux too, the head's own processes then keep 127.0.0.1 as this machine's address
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # Ray gives workers a lower priority than the driver, but here they are the service
     "RAY_worker_niceness": "0",
     # Callers learn of a death and of the restart in 0.3 s instead of 2 s

@@ -1,9 +1,9 @@
 """This process's connection to Ray: a private head of its own, or an existing cluster.
 
 A process has one connection. Its deployments and clients share it, and the last one that leaves
-closes it, but only if raytx opened it. An own head is private: only this user can read its token,
-its sockets and logs are in a directory of its own, its ports are free ones, and there is no
-"current cluster" file that would redirect other programs to it.
+closes it, but only if raytx opened it. An own head is private: it listens on loopback, only this
+user can read its token, its sockets and logs are in a directory of its own, its ports are free
+ones, and there is no "current cluster" file that would redirect other programs to it.
 """
 
 from __future__ import annotations
@@ -13,21 +13,23 @@ import logging
 import os
 import secrets
 import signal
+import site
 import tempfile
 import threading
 import warnings
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import grpc
 import ray
+from ray._private import services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.node import Node
 from ray._private.parameter import RayParams
-from ray._private.services import canonicalize_bootstrap_address
 from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
 from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
@@ -60,9 +62,11 @@ _BASE_LENGTH_MAX = (
     _SOCKET_PATH_MAX - _SESSION_SOCKET_LENGTH - len(f"/{ray_worker.HEAD_PREFIX}12345678")
 )
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
-# An own head is reached from this machine only, and survives a change of its network. Ray would
-# replace 127.0.0.1 by the address of the default route.
-_LOOPBACK = "127.0.0.2"
+# With any other address, even one on loopback, Ray's servers listen on all interfaces
+_LOOPBACK = "127.0.0.1"
+# The same address for those who connect. `ray.init` and Ray's commands would replace the plain one
+# by the address of the default route, where an own head does not listen.
+_LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,8 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
             # This is also how many workers start at once
             num_cpus=min(max(os.cpu_count() or 1, 2), 4),
             node_ip_address=_LOOPBACK,
+            # Ray takes any VFIO device for a TPU, and asks Google's metadata server about it
+            resources={"TPU": 0},
             worker_path=ray_worker.__file__,
             object_store_memory=OBJECT_STORE_BYTES,
             temp_dir=str(temp_dir),
@@ -114,8 +120,23 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
         self._webui_url = ""
 
     def start_dashboard(self) -> None:
-        """Start the API server now and wait until it listens."""
-        super().start_api_server(include_dashboard=True, raise_on_failure=True)
+        """Start the API server now and wait until it listens.
+
+        Even with usage statistics off, it asks the metadata addresses of cloud providers where it
+        runs, unless it finds `~/ray_bootstrap_config.yaml`. So that process alone gets a home
+        directory with this file. Ray has no argument for its environment.
+        """
+        home = Path(self.get_session_dir_path(), "dashboard_home")
+        home.mkdir(exist_ok=True)
+        (home / "ray_bootstrap_config.yaml").write_text("{}")
+        # Packages from `pip install --user` are found by the real home
+        variables = {"HOME": str(home), "PYTHONUSERBASE": site.getuserbase()}
+        start_process = services.start_ray_process
+        services.start_ray_process = partial(start_process, env_updates=variables)
+        try:
+            super().start_api_server(include_dashboard=True, raise_on_failure=True)
+        finally:
+            services.start_ray_process = start_process
 
     def _get_unused_port(self, _allocated_ports: object = None) -> int:
         """Reserve the port: Ray 2.52 does not, and runs without metrics if it is taken later."""
@@ -335,7 +356,8 @@ def _start(
                 lambda: _Servers(temp_dir, ports, port)
             )
             fork_server.start(server_pids()["raylet"], preload)
-        _init(servers.gcs_address)
+        address = servers.gcs_address.replace(_LOOPBACK, _LOOPBACK_MAPPED)
+        _init(address)
         write_targets(token_path.with_name(TARGETS), agents_of(ray.nodes()))
     except Exception as error:
         _end_servers(temp_dir)
@@ -345,7 +367,7 @@ def _start(
         ) from error
     _Connection.ours = True
     _Connection.head = Head(
-        servers.gcs_address,
+        address,
         own=True,
         temp_dir=temp_dir,
         token_path=token_path,
@@ -380,7 +402,7 @@ def cluster_id(address: str) -> bytes:
         IndefiniteError: E_UNREACHABLE.
         ConnectionError: "auto" finds no cluster.
     """
-    found = canonicalize_bootstrap_address(address)
+    found = services.canonicalize_bootstrap_address(address)
     with init_grpc_channel(found, CHANNEL_OPTIONS) as channel:
         try:
             ask = NodeInfoGcsServiceStub(channel).GetClusterId

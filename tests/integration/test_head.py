@@ -1,16 +1,100 @@
-"""The Ray head of a program that runs a deployment itself."""
+"""An own Ray head, as a default `raytx up` starts it, stays on its machine."""
 
 from __future__ import annotations
 
-import ipaddress
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
 
-import ray
+import psutil
+import pytest
 
-from raytx.orchestrator.deploy.ray_head import own_processes
+from integration.test_up_down import UP_S_MAX, Raytx
+from raytx.orchestrator.deploy.leftovers import processes_of_head
+from raytx.orchestrator.deploy.loopback import is_loopback
+
+# Replaces the function that asks the metadata addresses, and records what the dashboard calls. The
+# home directory of the test run has Ray's configuration file as well, so nothing is asked even if
+# this module is not loaded and raytx does nothing about it.
+SITECUSTOMIZE = """
+import os, sys
+
+if any(one.endswith("/dashboard/dashboard.py") for one in sys.orig_argv):
+    from ray._common.usage import usage_lib
+
+    calls, read = [], usage_lib.get_cluster_config_to_report
+    usage_lib.get_cloud_from_metadata_requests = lambda: calls.append("metadata") or "unknown"
+    usage_lib.UsageReportClient.report_usage_data = lambda *_: None
+
+    def recorded(path):
+        found = read(path)
+        with open(os.environ["CALLS_FILE"] + ".new", "w") as file:
+            print(path, *calls, sep="\\n", file=file)
+        os.rename(file.name, os.environ["CALLS_FILE"])
+        return found
+
+    usage_lib.get_cluster_config_to_report = recorded
+"""
 
 
-def test_nodes_of_the_head_are_reached_from_this_machine_only(head: None) -> None:
-    assert own_processes()
-    assert {
-        ipaddress.ip_address(node["NodeManagerAddress"]).is_loopback for node in ray.nodes()
-    } == {True}
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("own-head")
+
+
+@pytest.fixture(scope="module")
+def record(folder):
+    """The record of a deployment whose dashboard has started."""
+    (folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    raytx = Raytx(folder / "data")
+    with pytest.MonkeyPatch.context() as shell:
+        shell.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+        shell.setenv("CALLS_FILE", str(folder / "calls"))
+        try:
+            raytx("up")
+            end_s = time.monotonic() + UP_S_MAX
+            while not (folder / "calls").exists():
+                assert time.monotonic() < end_s, "the dashboard did not start"
+                time.sleep(0.1)
+            yield raytx.directory.running()
+        finally:
+            raytx("down")
+
+
+def test_the_dashboard_asks_no_metadata_address_and_needs_nothing_in_the_home(record, folder):
+    configuration, *asked = (folder / "calls").read_text().splitlines()
+    assert asked == []
+    assert Path(configuration).is_relative_to(record.temp_dir)
+    # Workers, and so the app, have the raylet's environment
+    assert psutil.Process(record.servers["raylet"]).environ()["HOME"] == os.environ["HOME"]
+
+
+def test_all_processes_listen_on_loopback_only(record):
+    supervisor = psutil.Process(record.owner.pid)
+    pids = {one.pid for one in (supervisor, *supervisor.children(recursive=True))}
+    assert pids >= {one.pid for one in processes_of_head(Path(record.temp_dir))}
+    listeners = [
+        one.laddr
+        for one in psutil.net_connections("tcp")
+        if one.pid in pids and one.status == psutil.CONN_LISTEN
+    ]
+    assert [one for one in listeners if not is_loopback(one.ip)] == []
+    known = (record.address, record.dashboard)
+    assert {int(one.rpartition(":")[2]) for one in known} < {one.port for one in listeners}
+
+
+def test_a_program_that_knows_nothing_of_raytx_reaches_the_head_at_its_address(record):
+    assert is_loopback(record.address.rpartition(":")[0])
+    program = "import ray, sys; ray.init(sys.argv[1]); print(ray.util.get_node_ip_address())"
+    plain = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+    done = subprocess.run(
+        [sys.executable, "-c", program, record.address],
+        env=plain | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": record.token_path},
+        capture_output=True,
+        text=True,
+        timeout=UP_S_MAX,
+        check=False,
+    )
+    assert done.stdout.split() == ["127.0.0.1"], done.stderr

@@ -205,8 +205,7 @@ def test_no_process_depends_on_the_address_of_the_machine(raytx, record):
     assert {is_loopback(one.rpartition(":")[0]) for one in agents["targets"]} == {True}
     actors = {actor["name"]: actor["pid"] for actor in raytx.json("status")["actors"]}
     for name, pid in (record.servers | actors | {"supervisor": record.owner.pid}).items():
-        # Ray's servers listen on all addresses, whichever the machine has
-        assert {one.is_loopback or one.is_unspecified for one in hosts_of(pid)} == {True}, name
+        assert {one.is_loopback for one in hosts_of(pid)} == {True}, name
 
 
 def idle_workers(record):
