@@ -1,9 +1,13 @@
-"""What can be typed behind `raytx`, as plain data; run with the first release, it wrote `commands.json`."""
+"""What can be typed behind `raytx`, as plain data.
+
+With a Python that has a release installed, `python command_line.py COMMIT` stores it in the folder of that release.
+"""
 
 from __future__ import annotations
 
 import json
 import shlex
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +16,6 @@ import typer
 from loadgen.cli import cli
 
 ROOT: Any = typer.main.get_command(cli)
-STORED = Path(__file__).with_name("commands.json")
 
 
 def commands(command: Any = None, name: str = "raytx") -> dict[str, dict[str, Any]]:
@@ -45,4 +48,5 @@ def parse(line: str) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    STORED.write_text(json.dumps(commands(), indent=1) + "\n")
+    lines = [f"{json.dumps(name)}: {json.dumps(parameters)}" for name, parameters in commands().items()]
+    (Path(__file__).parent / sys.argv[1] / "commands.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")

@@ -41,7 +41,7 @@ except ModuleNotFoundError:  # the commit that wrote format 1 has it elsewhere
 KEPT_MS = 200 * 365 * 24 * 3_600_000  # else what ended would be purged after a week
 DEADLINE_MS = 5_000  # of what is open when its deployment is killed: over when it is opened again
 WAIT_S = 60
-LEFT_OUT = (".ballast", ".lock", "-shm", "/lock", "/ray.token", "/logs", "/prometheus.json")
+LEFT_OUT = (".ballast", ".lock", "-shm", "/lock", "/ray.token", "/logs", "/code", "/prometheus.json")
 NOBODY = {"boot": "00000000-0000-0000-0000-000000000000", "namespace": "pid:[1]", "pid": 1, "started": 1}
 APPS = {
     "shop_finished": "actors.orders:app", "shop_killed": "actors.orders:app", "bank": "actors.bank:app",
@@ -162,6 +162,8 @@ def pack(name: str, data: Path) -> None:
     if record.get("gateway"):  # the first release has none
         record["gateway"] |= {"incarnation": "before", "path": "\0raytx-before", "token": ""}
         record["servers"] = dict.fromkeys(record["servers"], 1)
+    if "code" in record:  # the copy of the app's code names this machine's folders
+        record |= {"code": "", "host": "before"}
     path.write_text(json.dumps(record, indent=2))
 
     def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:

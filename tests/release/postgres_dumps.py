@@ -14,17 +14,35 @@ import psycopg
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
-from release.reading import unpack
+from release.reading import folder, unpack
 
 DUMPS = ("shop_killed", "library")
 FOLDER = Path(__file__).parent / "format_3"
+# How commit bc56c65 identifies the server that it runs on
+_SAME_SERVER = """
+UPDATE {name}.histories SET
+    origin = extract(epoch FROM pg_postmaster_start_time()) || '/' || '{name}.histories'::regclass::oid,
+    lineage = (SELECT system_identifier FROM pg_control_system()) || '/' ||
+        left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || '{name}.histories'::regclass::oid"""
 
 
-def restore(name: str, server: PostgresServer) -> str:
+def restore(name: str, server: PostgresServer, source: Path = FOLDER) -> str:
     """Restore a dump into a schema of its name; returns the URL."""
     with psycopg.connect(server.url) as connection:
-        connection.execute(lzma.decompress((FOLDER / f"{name}.sql.xz").read_bytes()))
+        connection.execute(lzma.decompress((source / f"{name}.sql.xz").read_bytes()))
     return f"{server.url}&schema={name}"
+
+
+def restore_in_place(name: str, server: PostgresServer) -> str:
+    """Restore a dump as if this server had written it: an upgrade of raytx is no failover. Returns the URL."""
+    restore(name, server, folder(name))
+    server.sql(_SAME_SERVER.format(name=name))
+    return url_with_tables(name, server)
+
+
+def url_with_tables(name: str, server: PostgresServer) -> str:
+    """The URL of a deployment whose app has its own tables in the schema NAME_tables."""
+    return f"{server.url}&options=-csearch_path%3D{name}_tables&schema={name}"
 
 
 def make(name: str, server: PostgresServer, scratch: Path) -> None:
@@ -34,10 +52,16 @@ def make(name: str, server: PostgresServer, scratch: Path) -> None:
     place.open_log("first").close()
     for service in place.manifest().services:
         place.open_service(service, "first").close()
+    dump(name, server, FOLDER)
+
+
+def dump(name: str, server: PostgresServer, to: Path) -> None:
+    """Dump the schemas of a deployment and of its app."""
     server.sql(f"UPDATE {name}.deployment SET url = ''")
-    dump = subprocess.check_output([find_programs() / "pg_dump", "--no-owner", "--rows-per-insert=500", "-n", name, server.url])
+    script = subprocess.check_output(
+        [find_programs() / "pg_dump", "--no-owner", "--rows-per-insert=500", "-n", f"{name}*", server.url])
     # Without commands of psql
-    (FOLDER / f"{name}.sql.xz").write_bytes(lzma.compress(re.sub(rb"(?m)^\\.*\n", b"", dump)))
+    (to / f"{name}.sql.xz").write_bytes(lzma.compress(re.sub(rb"(?m)^\\.*\n", b"", script)))
 
 
 if __name__ == "__main__":

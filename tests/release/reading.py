@@ -14,6 +14,8 @@ from typer.testing import CliRunner
 from loadgen.cli import cli
 
 DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format
+OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
+WEBHOOK_SECRET = "whsec_" + "A" * 32
 END_S_MAX = 120
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
 
@@ -25,28 +27,29 @@ def raytx(data: Path, *arguments: str, expect: int = 0) -> Any:
     return json.loads(done.stdout)
 
 
-def contents(data: Path) -> dict[str, Any]:
-    """Totals of the audit, every transaction, all about one of each kind, and what operators did."""
+def contents(data: Path, *, every: bool = False) -> dict[str, Any]:
+    """Totals of the audit, every transaction, all about one of each kind (or about `every` one), and what operators did."""
     audit = raytx(data, "audit")
     rows = raytx(data, "list", "--limit", "10000")["transactions"]
     kinds = {(row["saga"], row["version"], row["state"], row["code"], row["parked"]): row["transaction"] for row in rows}
+    shown = [row["transaction"] for row in rows] if every else kinds.values()
     return {
         "audit": {name: audit[name] for name in AUDITED}, "transactions": rows,
-        "shown": [raytx(data, "show", transaction) for transaction in kinds.values()],
+        "shown": [raytx(data, "show", transaction) for transaction in shown],
         "acts": raytx(data, "acts")["acts"]}
 
 
-def wait_until_ended(data: Path) -> None:
+def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
     """Until nothing is open but what waits for an operator; the end of a transaction is told to nobody."""
     end_s = time.monotonic() + END_S_MAX
-    while going := [row for row in raytx(data, "list", "--state", "open")["transactions"] if not row["parked"]]:
+    while going := [row for row in raytx(data, "list", "--state", "open")["transactions"] if parked_too or not row["parked"]]:
         assert time.monotonic() < end_s, going
         time.sleep(0.1)
 
 
 def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
-    return Path(__file__).parent / f"format_{DIRECTORIES[name]}"
+    return Path(__file__).parent / ("bc56c65" if name in OF_BC56C65 else f"format_{DIRECTORIES[name]}")
 
 
 def unpack(name: str, to: Path) -> Path:

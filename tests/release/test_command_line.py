@@ -1,4 +1,4 @@
-"""Commands and console addresses of the first release still work."""
+"""Commands and console addresses of earlier releases still work."""
 
 from __future__ import annotations
 
@@ -10,18 +10,27 @@ import pytest
 
 from raytx.orchestrator.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from release.command_line import STORED, commands, parse
+from release.command_line import commands, parse
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
-LINES = Path(__file__).with_name("command_lines.txt").read_text(encoding="utf-8").splitlines()
+RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65")]
+LINES = sorted({line for release in RELEASES for line in (release / "command_lines.txt").read_text(encoding="utf-8").splitlines()})
 
 
 def missing(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    """Commands, options and arguments of `then` that are gone or changed; new ones are ignored."""
+    """Commands, options and arguments of `then` that are gone or changed; new ones count if they are required."""
     found = []
     for command, parameters in then.items():
+        if command not in now:
+            found.append(command)
+            continue
+        found += [
+            f"{command}: {name} is required"
+            for name, one in now[command].items()
+            if one["required"] and name not in parameters and not any(fits(old, one) for old in parameters.values())
+        ]
         for name, before in parameters.items():
-            after = next((one for one in now.get(command, {}).values() if fits(before, one)), None)
+            after = next((one for one in now[command].values() if fits(before, one)), None)
             if after is None:
                 found.append(f"{command}: {' '.join(before['typed']) or name}")
     return found
@@ -38,8 +47,9 @@ def fits(before: dict[str, Any], after: dict[str, Any]) -> bool:
     )
 
 
-def test_every_command_and_flag_is_there() -> None:
-    then = json.loads(STORED.read_text(encoding="utf-8"))
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_every_command_and_flag_is_there(release: Path) -> None:
+    then = json.loads((release / "commands.json").read_text(encoding="utf-8"))
     assert len(then) > 20
     assert missing(then, commands()) == []
 
@@ -74,7 +84,9 @@ def test_a_flag_that_changed_is_missed(change: dict[str, Any]) -> None:
     assert missing({"raytx up": {"setting": flag}}, {"raytx up": {"setting": flag | change}}) == [
         "raytx up: --set"
     ]
-    assert missing({"raytx up": {"setting": flag}}, {}) == ["raytx up: --set"]
+    assert missing({"raytx up": {"setting": flag}}, {"raytx up": {}}) == ["raytx up: --set"]
+    assert missing({"raytx up": {}}, {}) == ["raytx up"]
+    assert missing({"raytx up": {}}, {"raytx up": {"new": flag | {"required": True}}}) == ["raytx up: new is required"]
 
 
 @pytest.mark.parametrize("line", LINES)
@@ -117,11 +129,18 @@ def browser(tmp_path: Path) -> Any:
         f"/acts/new?act=resolve&id={transaction_id(2)}&step=receive",
         "/acts/new?act=pause&saga=place_order",
         "/acts/new?act=resume&service=payment",
+        "/search?text=order-0",
+        f"/search?text={transaction_id(2)}",
+        "/static/console.css",
     ],
 )
 def test_every_address_of_the_console_is_there(browser: Any, address: str) -> None:
-    answer = browser.get(address)
+    answer = browser.get(address, follow_redirects=address.startswith("/search"))
     assert answer.status_code == 200, answer.text
+
+
+def test_another_address_is_not(browser: Any) -> None:
+    assert browser.get("/parked-steps").status_code == 404
 
 
 def test_every_form_of_the_console_is_taken(browser: Any) -> None:
