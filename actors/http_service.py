@@ -6,6 +6,7 @@ docs/http.md describes the requests and the answers.
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import time
@@ -15,25 +16,25 @@ from http import HTTPStatus
 from http.client import responses
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import urlsplit
 
 from pydantic import BaseModel, RootModel, ValidationError
-from pydantic_core import from_json, to_jsonable_python
 
 from raytx.actors.runtime.operation import NAME, Call, NotYet, Operation, Refused, call_ms_max_of
 from raytx.actors.service import Service
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.limits import RESULT_BYTES_MAX
-from raytx.orchestrator.rpc.http_connections import Connections, HttpAnswer, UnknownEffectError
+from raytx.orchestrator.rpc.http_connections import (
+    Connections,
+    HttpAnswer,
+    UnknownEffectError,
+    configured_proxy,
+    is_http_url,
+)
 from raytx.orchestrator.rpc.signed_messages import Signer
-from raytx.orchestrator.values.codec import describe, input_reader
-from raytx.orchestrator.values.secret_fields import Secret
+from raytx.orchestrator.values.codec import describe, field_name, parts_of
+from raytx.orchestrator.values.json_documents import json_form, read_model
 
 if TYPE_CHECKING:
     import httpx2
-
-# A `Retry-After`; it may also be a date, which clocks that differ make useless
-_SECONDS = re.compile(r"[0-9]{1,9}")
 
 
 class JsonObject(RootModel[dict[str, Any]]):
@@ -45,7 +46,7 @@ class HttpService(Service):
 
     Args:
         name: the service's name.
-        url: http or https, without user and password.
+        url: http or https. A user and password in it are sent as Basic authentication.
         operations: what it prepares, commits and rolls back. Either names, whose requests and
             results are JSON objects, or by name the pydantic models (request, result).
         after_commit: likewise what it performs after the commit.
@@ -54,11 +55,12 @@ class HttpService(Service):
             capitals; if that is not set, requests are not signed.
         call_ms_max: how long a request may take, in ms; by default that of every service. It has
             its effect within this time, or never.
-        transport: of httpx2, a stand-in for tests, or one with a proxy or client certificate.
+        transport: of httpx2, a stand-in for tests, or one with a client certificate. It replaces
+            the proxy in the environment variable RAYTX_PROXY.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the argument that is wrong; E_CONFIG where
-            the secret is none or httpx2 is not installed.
+            the secret or the proxy is invalid, or httpx2 is not installed.
     """
 
     def __init__(
@@ -80,11 +82,12 @@ class HttpService(Service):
             raise DefiniteError(
                 ErrorCode.CONFIG, f"service {name!r} needs httpx2: pip install 'raytx[http]'"
             )
-        _check_url(name, url)
+        if not (isinstance(url, str) and re.fullmatch(r"[!-~]+", url) and is_http_url(url)):
+            raise _wrong(name, "url", "must begin with https:// or http:// and a host")
+        configured_proxy()
         variable = f"RAYTX_{name.upper()}_SECRET"
         limit_ms = call_ms_max_of(self)
         participant = _Participant(
-            url,
             signer=_signer(name, secret or os.environ.get(variable, "")),
             variable=variable,
             connections=Connections(url, limit_ms / 1_000, transport),
@@ -116,19 +119,13 @@ class _Participant:
     """Sends the messages of a service, and reads the answers.
 
     Args:
-        url: where they go.
         signer: None if they are not signed.
         variable: the environment variable of the secret, for messages.
-        connections: to the URL.
+        connections: to the participant.
     """
 
-    def __init__(
-        self, url: str, *, signer: Signer | None, variable: str, connections: Connections
-    ) -> None:
+    def __init__(self, *, signer: Signer | None, variable: str, connections: Connections) -> None:
         self._signer, self._variable, self._connections = signer, variable, connections
-        parts = urlsplit(url)
-        # A path may have a secret in it, so messages leave it out
-        self._origin = f"{parts.scheme}://{parts.netloc}"
 
     async def run(
         self, message: str, result: type[BaseModel], call: Call, request: BaseModel
@@ -139,12 +136,15 @@ class _Participant:
         except ValueError as error:
             # It has never been sent, and cannot be
             return Refused(ErrorCode.INVALID_INPUT, f"{message}: not possible as JSON: {error}")
-        found = await self._ask(message, call, body)
+        answer = await self._post(message, call, body)
+        if answer.status == HTTPStatus.ACCEPTED:
+            return NotYet(f"{self._connections.origin} has not decided yet", answer.retry_after_ms)
+        found = self._verdict(message, call, answer)
         if not isinstance(found, dict):
             return found
         content = found.get("result")
         try:
-            read = input_reader(result)({} if content is None else content)
+            read = read_model(result, {} if content is None else content)
             if message.endswith(".prepare"):
                 # Commit and rollback have to send it back
                 _encode(message, call, result=read)
@@ -179,21 +179,15 @@ class _Participant:
             # An earlier version of the model may have been sent, so something may be held
             problem = f"not possible as JSON: {error}; fix the model, or resolve the step"
             raise self._error(message, problem) from None
-        found = await self._ask(message, call, body)
-        if isinstance(found, NotYet):
-            raise self._error(message, "not done yet", retry_after_ms=found.retry_after_ms)
-        return found
-
-    async def _ask(
-        self, message: str, call: Call, body: bytes
-    ) -> dict[str, Any] | Refused | NotYet:
-        """Send a message; returns the content of a yes."""
         answer = await self._post(message, call, body)
         if answer.status == HTTPStatus.ACCEPTED:
-            wait_s = int(answer.retry_after) if _SECONDS.fullmatch(answer.retry_after) else 0
-            return NotYet(f"{self._origin} has not decided yet", wait_s * 1_000)
+            raise self._error(message, "not done yet", answer)
+        return self._verdict(message, call, answer)
+
+    def _verdict(self, message: str, call: Call, answer: HttpAnswer) -> dict[str, Any] | Refused:
+        """Return the content of a yes, or the refusal."""
         if answer.status not in (HTTPStatus.OK, HTTPStatus.CONFLICT):
-            raise self._error(message, self._describe(answer.status), answer.status)
+            raise self._error(message, self._describe(answer.status), answer)
         found = self._read(message, call, answer)
         if answer.status == HTTPStatus.OK:
             return found
@@ -207,42 +201,25 @@ class _Participant:
 
     def _read(self, message: str, call: Call, answer: HttpAnswer) -> dict[str, Any]:
         """Read an answer, which has to name the step that it is for."""
-        if len(answer.content) > RESULT_BYTES_MAX:
-            raise self._error(
-                message, f"answered {answer.status} with more than {RESULT_BYTES_MAX:,} bytes"
-            )
         try:
-            found = from_json(answer.content, allow_inf_nan=False)
-        except ValueError:
-            found = None
-        if not isinstance(found, dict):
-            raise self._error(message, f"answered {answer.status} without a JSON object")
+            found = answer.json_object()
+        except ValueError as error:
+            raise self._error(message, f"answered {answer.status} {error}") from None
         if found.get("key") != call.key:
             problem = "for another step" if "key" in found else "without the step's key"
             raise self._error(message, f"answered {answer.status} {problem}")
         return found
 
     async def _post(self, message: str, call: Call, body: bytes) -> HttpAnswer:
-        import httpx2  # noqa: PLC0415 - loaded where a request is sent, not by commands such as `raytx list`
-
         headers = {
             "Accept": "application/json",
-            # Otherwise a small answer could become a large one
-            "Accept-Encoding": "identity",
             "Content-Type": "application/json",
             "Idempotency-Key": call.request_key,
             "Raytx-Attempt": str(call.attempt),
         }
         if self._signer is not None:
             headers |= self._signer.headers(call.request_key, int(time.time()), body)
-        try:
-            return await self._connections.send(headers, body)
-        except httpx2.TimeoutException as error:
-            raise self._error(message, "no answer in time") from error
-        except httpx2.ConnectError as error:
-            raise self._error(message, f"no connection: {error}") from error
-        except httpx2.TransportError as error:
-            raise self._error(message, f"no whole answer: {error}") from error
+        return await self._connections.send(headers, body, name=message)
 
     def _describe(self, status: int) -> str:
         """Say what is wrong with an answer that is no yes, no or not yet."""
@@ -256,9 +233,9 @@ class _Participant:
         return f"{answered}: the requests are not signed, set {self._variable}"
 
     def _error(
-        self, message: str, problem: str, status: int | None = None, retry_after_ms: int = 0
+        self, message: str, problem: str, answer: HttpAnswer | None = None
     ) -> UnknownEffectError:
-        return UnknownEffectError(f"{message} at {self._origin}: {problem}", status, retry_after_ms)
+        return UnknownEffectError(f"{message} at {self._connections.origin}: {problem}", answer)
 
 
 def _declared(
@@ -307,21 +284,6 @@ def _models(
     return found
 
 
-def _check_url(service: str, url: str) -> None:
-    """Refuse a URL that is none, or has a password, which messages would show."""
-    try:
-        parts = urlsplit(url if re.fullmatch(r"[!-~]+", url) else "")
-        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-    except (TypeError, ValueError):
-        valid = False
-    if not valid:
-        raise _wrong(service, "url", "must begin with https:// or http:// and a host")
-    if "@" in parts.netloc:
-        raise _wrong(
-            service, "url", "must have no user and password: requests are signed with the secret"
-        )
-
-
 def _signer(service: str, secret: str) -> Signer | None:
     try:
         return Signer(secret) if secret else None
@@ -345,20 +307,14 @@ def _encode(message: str, call: Call, **models: BaseModel | None) -> bytes:
 
 
 def _to_json(model: BaseModel | None) -> Any:
-    return None if model is None else to_jsonable_python(_revealed(model.model_dump(by_alias=True)))
-
-
-def _revealed(value: Any) -> Any:
-    """Copy plain data with its secrets, which the participant needs, and its sets in order."""
-    if isinstance(value, Secret):
-        return value.get_secret_value()
-    if isinstance(value, dict):
-        return {key: _revealed(item) for key, item in value.items()}
-    if isinstance(value, set | frozenset):
-        return sorted(map(_revealed, value), key=repr)
-    if isinstance(value, list | tuple):
-        return [_revealed(item) for item in value]
-    return value
+    if model is None:
+        return None
+    if "ser_json_inf_nan" not in model.model_config:
+        # By default pydantic would write null
+        for path, part in parts_of(model.model_dump()):
+            if isinstance(part, float) and not math.isfinite(part):
+                raise ValueError(f"{field_name(path)}: {part} is not a JSON number")
+    return json_form(model, reveal_secrets=True)
 
 
 def _wrong(service: str, argument: str, problem: str) -> DefiniteError:

@@ -1,18 +1,32 @@
-"""Connections to a program outside that speaks HTTP."""
+"""Outgoing HTTP: every request to a participant, a webhook receiver or the payment provider."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
+import codecs
+import gzip
+import io
+import ipaddress
+import os
+import re
 import ssl
+import time
+import zlib
 from collections import deque
 from contextlib import aclosing
+from datetime import UTC
+from email.utils import parsedate_to_datetime
 from functools import partial
+from importlib.metadata import version
 from time import monotonic
-from typing import TYPE_CHECKING, NamedTuple
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import unquote_to_bytes, urlsplit
 
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.core.retry import RETRY_AFTER_MS_MAX
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
+from raytx.orchestrator.values.json_documents import read_document
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
@@ -26,43 +40,107 @@ CONNECT_S_MAX = 5.0
 # How long an idle connection is kept. Many servers, Node's among them, close theirs after 5 s: a
 # request that is sent at that moment is lost
 IDLE_S_MAX = 4.0
+# Not HTTP_PROXY and NO_PROXY: they are often set for a whole machine, for other programs
+PROXY_VARIABLE, NO_PROXY_VARIABLE = "RAYTX_PROXY", "RAYTX_NO_PROXY"
 
 
 class UnknownEffectError(IndefiniteError):
     """A request without a valid answer: it is unknown what the request has done.
 
     Attributes:
-        status_code: of the answer, None without one; the provider's circuit breaker reads it.
+        response: the answer, if there was one; the provider's circuit breaker reads it.
         retry_after_ms: how long to wait at least before the next attempt.
     """
 
-    def __init__(
-        self, message: str, status_code: int | None = None, retry_after_ms: int = 0
-    ) -> None:
+    def __init__(self, message: str, response: HttpAnswer | None = None) -> None:
         super().__init__(ErrorCode.SERVICE_ERROR, message)
-        self.status_code, self.retry_after_ms = status_code, retry_after_ms
+        self.response = response
+        self.retry_after_ms = response.retry_after_ms if response else 0
+
+
+class HttpAnswer(NamedTuple):
+    """An answer, decompressed. Content over `RESULT_BYTES_MAX` is cut off soon after that limit."""
+
+    status: int
+    headers: Mapping[str, str]
+    content: bytes
+
+    @property
+    def retry_after_ms(self) -> int:
+        """The delay in `Retry-After` (RFC 9110, 10.2.3), up to an hour; 0 without a valid one."""
+        text = self.headers.get("Retry-After", "").strip()
+        if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
+            wait_s = float(text)
+        elif until_s := _unix_s(text):
+            # The server's own clock is preferred, because ours may differ from it
+            wait_s = until_s - (_unix_s(self.headers.get("Date", "")) or time.time())
+        else:
+            return 0
+        return int(min(max(wait_s * 1_000, 0), RETRY_AFTER_MS_MAX))
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether the server says that it stored this answer for the request's idempotency key."""
+        return self.headers.get("Idempotent-Replayed", "").lower() == "true"
+
+    def json_object(self) -> dict[str, Any]:
+        """Parse the content, with or without a byte-order mark; numbers keep their digits.
+
+        Raises:
+            ValueError: it is too long, or not a JSON object; the message continues "answered 200".
+        """
+        if len(self.content) > RESULT_BYTES_MAX:
+            raise ValueError(f"with more than {RESULT_BYTES_MAX:,} bytes")
+        detail = ""
+        try:
+            if isinstance(found := read_document(self.content), dict):
+                return found
+        except DefiniteError as error:
+            # For other content, such as an error page, the message would quote it
+            if self.content.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{"):
+                detail = f": {error.message}"
+        raise ValueError(f"without a JSON object{detail}")
 
 
 class Connections:
-    """The connections to a URL, which are used again.
+    """Reusable connections to one URL.
 
-    This is the transport of httpx2 without its client, so that nothing else takes part: no proxy
-    and no password from the environment, no cookies, no redirects, no log of URLs.
+    This uses the transport of httpx2 without its client, so there are no cookies, redirects,
+    passwords from `.netrc` or logged URLs.
 
     Args:
-        url: the URL.
+        url: a user and password in it are sent as Basic authentication.
         call_s_max: how long the parts of a request may take.
-        transport: used in the place of an own one.
+        transport: replaces the default transport, and with it the proxy setting.
     """
 
     def __init__(
         self, url: str, call_s_max: float, transport: httpx2.AsyncBaseTransport | None
     ) -> None:
         self._url, self._call_s_max, self._given = url, call_s_max, transport
+        self._headers = {"User-Agent": f"raytx/{version('raytx')}", "Accept-Encoding": "identity"}
+        if login := re.fullmatch(r"(\w+://)([^/?#]*)@(.*)", url):
+            # Removed from the URL, so that no error of a library can show it
+            self._url = login[1] + login[3]
+            user, _, password = login[2].partition(":")
+            encoded = base64.b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
+            self._headers["Authorization"] = f"Basic {encoded}"
         self._open: _Open | None = None
 
+    @property
+    def origin(self) -> str:
+        """Scheme, host and port, for messages: the rest of the URL may contain secrets."""
+        parts = urlsplit(self._url)
+        return f"{parts.scheme}://{parts.netloc}"
+
     async def send(
-        self, headers: Mapping[str, str], body: bytes, *, method: str = "POST", path: str = ""
+        self,
+        headers: Mapping[str, str],
+        body: bytes,
+        *,
+        method: str = "POST",
+        path: str = "",
+        name: str = "request",
     ) -> HttpAnswer:
         """Send a request, and read its answer up to a bound.
 
@@ -70,10 +148,11 @@ class Connections:
             headers: of the request.
             body: of the request.
             method: of the request.
-            path: what follows the URL.
+            path: is appended to the URL.
+            name: of the request, for error messages.
 
         Raises:
-            httpx2.TransportError: there is no whole answer.
+            UnknownEffectError: there is no complete answer.
         """
         import httpx2  # noqa: PLC0415 - loaded where a request is sent, not by commands such as `raytx list`
 
@@ -81,11 +160,22 @@ class Connections:
         request = httpx2.Request(
             method,
             self._url + path,
-            headers=headers,
+            headers={**self._headers, **headers},
             content=body,
             extensions={"timeout": timeout.as_dict()},
         )
-        return await (await self._sender())(request)
+        try:
+            return await (await self._sender())(request)
+        except httpx2.TransportError as error:
+            if isinstance(error, httpx2.TimeoutException):
+                problem = "no answer in time"
+            elif isinstance(error, httpx2.ProxyError):
+                problem = f"the proxy in {PROXY_VARIABLE} answered {error}"
+            elif isinstance(error, httpx2.ConnectError):
+                problem = f"no connection: {error}"
+            else:
+                problem = f"no whole answer: {error}"
+            raise UnknownEffectError(f"{name} at {self.origin}: {problem}") from error
 
     async def _sender(self) -> _Sender:
         """The sender of the running event loop: connections cannot change their loop."""
@@ -105,6 +195,42 @@ class Connections:
                 yield partial(_exchange, self._given)
 
 
+def is_http_url(url: str) -> bool:
+    """Whether a URL has the scheme http or https, a host, and no invalid port."""
+    try:
+        parts = urlsplit(url if url.isprintable() else "")
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+
+
+def is_local_host(host: str) -> bool:
+    """Whether a URL's host is this machine."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def configured_proxy() -> str:
+    """The URL of the proxy for outgoing requests; "" if there is none.
+
+    Raises:
+        DefiniteError: E_CONFIG.
+    """
+    proxy = os.environ.get(PROXY_VARIABLE, "").strip()
+    if proxy and not is_http_url(proxy):
+        raise DefiniteError(
+            ErrorCode.CONFIG, f"{PROXY_VARIABLE} must be http://[USER:PASSWORD@]HOST:PORT, or https"
+        )
+    return proxy
+
+
+def _bypasses_proxy(host: str) -> bool:
+    listed = os.environ.get(NO_PROXY_VARIABLE, "").lower().replace(",", " ").split()
+    return is_local_host(host) or any(f".{host}".endswith(f".{one.lstrip('.')}") for one in listed)
+
+
 class _Pool:
     """Transports of one connection each; a request takes the one that was used last.
 
@@ -115,11 +241,13 @@ class _Pool:
     def __init__(self, url: str) -> None:
         import httpx2  # noqa: PLC0415 - as above
 
+        parts = urlsplit(url)
+        proxy = None if _bypasses_proxy(parts.hostname or "") else configured_proxy() or None
         # To read the certificates takes a while, and http needs none
-        is_secure = urlsplit(url).scheme == "https"
+        is_secure = parts.scheme == "https"
         tls = httpx2.create_ssl_context() if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         limits = httpx2.Limits(keepalive_expiry=IDLE_S_MAX)
-        self._make = partial(httpx2.AsyncHTTPTransport, verify=tls, limits=limits)
+        self._make = partial(httpx2.AsyncHTTPTransport, verify=tls, limits=limits, proxy=proxy)
         self._all: set[httpx2.AsyncBaseTransport] = set()
         # With the time since which each is idle, the oldest first
         self._idle: deque[tuple[float, httpx2.AsyncBaseTransport]] = deque()
@@ -154,15 +282,28 @@ async def _exchange(transport: httpx2.AsyncBaseTransport, request: httpx2.Reques
                 break
     finally:
         await response.aclose()
-    return HttpAnswer(response.status_code, response.headers.get("Retry-After", ""), bytes(content))
+    is_compressed = response.headers.get("Content-Encoding", "").lower() in ("gzip", "x-gzip")
+    if is_compressed and len(content) <= RESULT_BYTES_MAX:
+        return HttpAnswer(response.status_code, response.headers, _decompressed(bytes(content)))
+    return HttpAnswer(response.status_code, response.headers, bytes(content))
 
 
-class HttpAnswer(NamedTuple):
-    """An answer as it came; its content is cut off where it is too long."""
+def _decompressed(content: bytes) -> bytes:
+    """Damaged content is returned as empty, since the status may be all that the caller needs."""
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
+            return file.read(RESULT_BYTES_MAX + 1)
+    except (OSError, EOFError, zlib.error):
+        return b""
 
-    status: int
-    retry_after: str
-    content: bytes
+
+def _unix_s(http_date: str) -> float | None:
+    try:
+        found = parsedate_to_datetime(http_date)
+    except (ValueError, OverflowError):
+        return None
+    # The obsolete asctime format names no zone
+    return found.replace(tzinfo=found.tzinfo or UTC).timestamp()
 
 
 class _Open(NamedTuple):

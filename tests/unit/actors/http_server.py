@@ -42,7 +42,9 @@ class Server:
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
                 request = Request(head, b"")
-                request.body = await reader.readexactly(int(request.headers["content-length"]))
+                request.body = await reader.readexactly(
+                    int(request.headers.get("content-length", 0))
+                )
                 self.requests.append(request)
                 answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
                 sent = answer if isinstance(answer, bytes) else answer(request)

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import gzip
 import re
 import socket
 import ssl
 import subprocess
 import sys
 from collections.abc import Callable
-from datetime import date
+from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, SecretStr
+from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr
 from pydantic.alias_generators import to_camel
 
 from raytx import Call, HttpService, NotYet, Refused, Saga, Service, Step
@@ -140,6 +142,7 @@ async def test_what_json_cannot_express_is_refused_and_never_sent() -> None:
     async with served(yes()) as server:
         refused = await ask(award(server.url), Kind.PREPARE, JsonObject({"rate": float("nan")}))
     assert refused.code == "E_INVALID_INPUT"
+    assert "rate: nan is not a JSON number" in refused.message
     assert not server.requests
 
 
@@ -268,8 +271,7 @@ async def test_a_secret_signs_and_is_never_shown(monkeypatch: pytest.MonkeyPatch
         ("http://127.0.0.1:99999/", {}, "url must begin"),
         ("http://127.0.0.1/a b", {}, "url must begin"),
         (None, {}, "url must begin"),
-        ("https://ann:hunter2@127.0.0.1/", {}, "url must have no user and password"),
-        ("https://hunter2@127.0.0.1/", {}, "url must have no user and password"),
+        ("https://ann:hunter2@127.0.0.1:x/", {}, "url must begin"),
         (URL, {"call_ms_max": 0}, "call_ms_max must be a whole number of ms"),
         (URL, {"operations": []}, "operations must name at least one"),
         (URL, {"operations": "award"}, r"write \['award'\]"),
@@ -349,9 +351,82 @@ async def test_a_rollback_that_cannot_be_sent_says_what_to_do(value) -> None:
     assert server.requests == []
 
 
-async def test_a_result_that_no_commit_could_carry_is_no_yes() -> None:
-    async with served(answer(200, b'{"key": "t1-step", "result": {"limit": 1e999}}')) as server:
-        with pytest.raises(IndefiniteError, match="its result is wrong"):
+class Quote(BaseModel):
+    price: Decimal = Decimal(0)
+    count: int = 0
+    more: dict[str, Any] = Field(default_factory=dict)
+
+
+def quoted(result: str) -> bytes:
+    return answer(200, f'{{"key": "t1-step", "result": {result}}}'.encode())
+
+
+async def test_numbers_of_an_answer_keep_every_digit() -> None:
+    sent = '{"price": 12345678901234567.890, "count": 9007199254740993.0}'
+    async with served(quoted(sent), quoted('{"price": 19.90}')) as server:
+        service = HttpService("loyalty", server.url, operations={"award": (JsonObject, Quote)})
+        first, second = await ask(service, Kind.PREPARE), await ask(service, Kind.PREPARE)
+    assert (str(first.price), first.count) == ("12345678901234567.890", 9007199254740993)
+    assert str(second.price) == "19.90"
+
+
+@pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.PERFORM])
+@pytest.mark.parametrize("number", ["1e999", "0.12345678901234567890123", "1" + "0" * 30, "NaN"])
+async def test_a_number_that_cannot_be_kept_is_refused_with_its_field(kind, number) -> None:
+    declared = {"operations" if kind is Kind.PREPARE else "after_commit": {"award": (Quote, Quote)}}
+    async with served(quoted(f'{{"more": {{"limit": {number}}}}}')) as server:
+        with pytest.raises(IndefiniteError, match=r"more\.limit: "):
+            await ask(HttpService("loyalty", server.url, **declared), kind, Quote())
+
+
+class Charge(BaseModel):
+    model_config = ConfigDict(ser_json_timedelta="float", ser_json_bytes="hex")
+
+    amount: Annotated[Decimal, PlainSerializer(lambda value: int(value * 100), when_used="json")]
+    hold_for: timedelta
+    nonce: bytes
+
+
+async def test_requests_and_results_leave_in_the_json_form_of_their_model() -> None:
+    charge = Charge(amount="12.50", hold_for=timedelta(minutes=5), nonce=b"\xff")
+    async with served(yes()) as server:
+        service = HttpService("loyalty", server.url, operations={"award": (Charge, Charge)})
+        await ask(service, Kind.COMMIT, charge, charge)
+    message = server.requests[0].message
+    assert message["request"] == {"amount": 1250, "hold_for": 300.0, "nonce": "ff"}
+    assert message["result"] == message["request"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+async def test_an_answer_may_have_a_byte_order_mark_and_be_compressed(encoding: str) -> None:
+    content = '{"key": "t1-step", "result": {"name": "Zoë"}}'.encode(encoding)
+    compressed = answer(200, gzip.compress(content), "content-encoding: gzip")
+    async with served(answer(200, content), compressed) as server:
+        for _ in range(2):
+            assert await ask(award(server.url), Kind.PREPARE) == JsonObject({"name": "Zoë"})
+
+
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK])
+async def test_a_busy_participant_says_when_to_try_again(status: int, kind: Kind) -> None:
+    async with served(answer(status, b"", "retry-after: 30")) as server:
+        with pytest.raises(IndefiniteError) as raised:
+            await ask(award(server.url), kind)
+    assert raised.value.retry_after_ms == 30_000
+
+
+async def test_a_login_is_sent_and_never_shown() -> None:
+    async with served(answer(500), answer(202)) as server:
+        service = award(server.url.replace("//", "//ann:hunter2@"))
+        with pytest.raises(IndefiniteError) as raised:
+            await ask(service, Kind.PREPARE)
+        later = await ask(service, Kind.PREPARE)
+    assert server.requests[0].headers["authorization"] == "Basic YW5uOmh1bnRlcjI="
+    assert "hunter2" not in f"{raised.value!r} {later!r} {vars(service)}"
+
+
+async def test_half_a_surrogate_pair_in_a_refusal_can_be_stored() -> None:
+    async with served(no("CLOSED", "cut \ud83d"), no("\ud83d")) as server:
+        assert (await ask(award(server.url), Kind.PREPARE)).message.encode().startswith(b"cut ")
+        with pytest.raises(IndefiniteError, match="without a code"):
             await ask(award(server.url), Kind.PREPARE)
-        performs = HttpService("loyalty", server.url, after_commit=["award"])
-        assert await ask(performs, Kind.PERFORM) == JsonObject({"limit": float("inf")})
