@@ -9,6 +9,8 @@ What the provider documents (https://docs.stripe.com/api/idempotent_requests) de
   its metadata.
 - An answer is stored with its key, also a 500. A payment is captured or cancelled at most once in
   any case, so these requests have no key: a repeat would get the stored 500 for a day.
+- If the creation of a payment has a stored 500, no request has learned the payment's id. Nobody
+  can confirm it, so there is nothing to cancel.
 """
 
 from __future__ import annotations
@@ -20,26 +22,38 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode, urlsplit
 
 from pydantic import SecretStr
-from pydantic_core import from_json
 
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.http_connections import Connections, UnknownEffectError
+from raytx.orchestrator.rpc.http_connections import (
+    Connections,
+    UnknownEffectError,
+    configured_proxy,
+    is_http_url,
+    is_local_host,
+)
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import AsyncIterator, Mapping
 
     import httpx2
 
+    from raytx.orchestrator.rpc.http_connections import HttpAnswer
+
 URL_VARIABLE, KEY_VARIABLE = "RAYTX_PAYMENT_URL", "RAYTX_PAYMENT_SECRET"
+# Without it, the account's default version applies. Later versions reject `payment_method_types`,
+# and the parameters cannot change while a payment is open: its idempotency key is bound to them
+API_VERSION = "2026-08-26.dahlia"
+# How long to wait before the status of a pending refund is read again
+REFUND_POLL_MS = 60_000
 # The provider keeps them for 24 hours; the rest is for clocks that differ
 KEYS_KEPT_MS = 23 * 3_600_000
 # Of these the provider does not count the minor units of ISO 4217
 _OTHER_UNITS = frozenset({"ISK", "MGA", "UGX"})
-_THIS_MACHINE = frozenset({"127.0.0.1", "::1", "localhost"})
+_REFUND_PENDING = ("pending", "requires_action")
 # The request was understood and is refused; all others may pass or need an operator
 _REFUSALS = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.PAYMENT_REQUIRED, HTTPStatus.NOT_FOUND})
 
@@ -75,17 +89,15 @@ class PaymentIntents:
             raise _wrong("payments need httpx2: pip install 'raytx[http]'")
         if not self._url:
             raise _wrong(f"set {URL_VARIABLE} to the payment provider's URL")
-        try:
-            parts = urlsplit(self._url)
-            is_secure = parts.scheme == "https" and bool(parts.hostname)
-            is_here = parts.scheme == "http" and parts.hostname in _THIS_MACHINE
-        except ValueError:
-            is_secure = is_here = False
-        if not (is_secure or is_here) or "@" in parts.netloc:
+        parts = urlsplit(self._url if is_http_url(self._url) else "")
+        is_private = parts.scheme == "https" or is_local_host(parts.hostname or "")
+        # The secret key takes the header that a login would need
+        if not is_private or "@" in parts.netloc:
             raise _wrong(
                 f"{URL_VARIABLE} must begin with https:// and a host, without a password; "
                 "http:// is for a provider on this machine"
             )
+        configured_proxy()
         key = self._secret_key.get_secret_value()
         if not key:
             raise _wrong(f"set {KEY_VARIABLE} to your secret key at the payment provider")
@@ -146,15 +158,22 @@ class PaymentIntents:
             currency: as in `authorize`.
             is_old: whether the provider may have forgotten the key.
         """
-        created = await self._create(key, amount_minor, currency)
-        if isinstance(created, str):
-            await self.cancel(created)
-        elif not _is_impossible(created):
-            raise UnknownEffectError(f"find payment {key}: {_refused(created).message}")
-        if is_old:
-            query = urlencode({"query": f"metadata['key']:'{key}'"})
-            found = await self._send(f"payment_intents/search?{query}")
-            for payment in _list_of(found):
+        must_search = is_old
+        try:
+            created = await self._create(key, amount_minor, currency)
+        except UnknownEffectError as error:
+            if error.response is None or not _is_stored_failure(error.response):
+                raise
+            # Without the provider's word for it, only its search can rule out a payment
+            must_search = is_old or not error.response.is_replay
+        else:
+            if isinstance(created, str):
+                await self.cancel(created)
+            elif not _is_impossible(created):
+                raise UnknownEffectError(f"find payment {key}: {_refused(created).message}")
+        if must_search:
+            query = f"metadata['key']:'{key}'"
+            async for payment in self._pages("payment_intents/search", query=query):
                 await self.cancel(_id_of(payment))
 
     async def refund(
@@ -169,19 +188,55 @@ class PaymentIntents:
             is_old: whether the provider may have forgotten the key.
 
         Returns:
-            None if it was done.
+            None once the refund has succeeded, `NotYet` while it is pending.
         """
         found = await self._send(f"payment_intents/{payment}")
         if found.get("status") == "requires_capture":
             # A refund now would release all that is held
             return NotYet(f"{payment} is held and not captured yet")
-        if is_old:
-            refunds = await self._send(f"refunds?payment_intent={payment}&limit=100")
-            if any(one.get("metadata", {}).get("key") == key for one in _list_of(refunds)):
-                return None
+        refund = await self._find_refund(key, payment) if is_old else None
+        return _outcome_of(refund or await self._create_refund(key, payment, amount_minor))
+
+    async def _create_refund(self, key: str, payment: str, amount_minor: int) -> dict[str, Any]:
+        """Create the refund of this key, or find it; returns its current state, or the error."""
         asked = {"payment_intent": payment, "amount": amount_minor, "metadata[key]": key}
-        refund = await self._send("refunds", asked, key)
-        return _refused(refund["error"]) if "error" in refund else None
+        try:
+            refund = await self._send("refunds", asked, key)
+        except UnknownEffectError as error:
+            # The request may have had its effect despite the 500
+            if not (error.response and _is_stored_failure(error.response)):
+                raise
+            if found := await self._find_refund(key, payment):
+                return found
+            raise
+        if refund.get("status") in _REFUND_PENDING:
+            # A stored answer has the status of the first request
+            return await self._find_refund(key, payment) or refund
+        return refund
+
+    async def _find_refund(self, key: str, payment: str) -> dict[str, Any] | None:
+        refunds = [one async for one in self._pages("refunds", payment_intent=payment)]
+        return next((one for one in refunds if (one.get("metadata") or {}).get("key") == key), None)
+
+    async def _pages(self, path: str, **query: str) -> AsyncIterator[dict[str, Any]]:
+        """Yield the objects on all pages of a list or search result."""
+        cursor: dict[str, str] = {}
+        while True:
+            page = await self._send(f"{path}?{urlencode({**query, 'limit': 100, **cursor})}")
+            listed = page.get("data")
+            if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
+                raise UnknownEffectError(f"{path}: the answer has no list")
+            for one in listed:
+                yield one
+            if not page.get("has_more"):
+                return
+            previous = cursor
+            if page.get("next_page"):
+                cursor = {"page": page["next_page"]}
+            elif listed:
+                cursor = {"starting_after": _id_of(listed[-1])}
+            if cursor == previous:
+                raise UnknownEffectError(f"{path}: the answer does not lead to its next page")
 
     async def _create(self, key: str, amount_minor: int, currency: str) -> str | dict[str, Any]:
         """Create a payment, or find the one of this key; returns its id, or the error."""
@@ -228,38 +283,73 @@ class PaymentIntents:
         Raises:
             UnknownEffectError: there is no answer that says what has happened.
         """
-        import httpx2  # noqa: PLC0415 - loaded where a request is sent, not by commands such as `raytx list`
-
         what = path.partition("?")[0]
         headers = {
             "Authorization": f"Bearer {self._secret_key.get_secret_value()}",
-            "Accept-Encoding": "identity",
+            "Stripe-Version": API_VERSION,
             "Content-Type": "application/x-www-form-urlencoded",
         }
         if key:
             headers["Idempotency-Key"] = key
         body = urlencode(asked or {}).encode()
         method = "GET" if asked is None else "POST"
-        try:
-            answer = await self._connections.send(headers, body, method=method, path=f"/v1/{path}")
-        except httpx2.TransportError as error:
-            problem = "in time" if isinstance(error, httpx2.TimeoutException) else "that is whole"
-            raise UnknownEffectError(f"{what}: no answer {problem}") from error
+        answer = await self._connections.send(
+            headers, body, method=method, path=f"/v1/{path}", name=what
+        )
         if answer.status not in (HTTPStatus.OK, *_REFUSALS):
             advice = f": check {KEY_VARIABLE}" if answer.status == HTTPStatus.UNAUTHORIZED else ""
-            raise UnknownEffectError(f"{what}: answered {answer.status}{advice}", answer.status)
-        try:
-            found: Any = from_json(answer.content)
-        except ValueError:
-            found = None
-        is_valid = isinstance(found, dict) and (
-            "error" not in found
+            stored = " (stored with the idempotency key)" if answer.is_replay else ""
+            raise UnknownEffectError(f"{what}: answered {answer.status}{stored}{advice}", answer)
+        found = _document(answer)
+        is_valid = (
+            bool(found) and "error" not in found
             if answer.status == HTTPStatus.OK
             else isinstance(found.get("error"), dict)
         )
         if not is_valid or _is_mistake(found):
             raise UnknownEffectError(f"{what}: answered {answer.status} with something unknown")
-        return dict(found)
+        return found
+
+
+def _document(answer: HttpAnswer) -> dict[str, Any]:
+    try:
+        return answer.json_object()
+    except ValueError:
+        return {}
+
+
+def _is_stored_failure(answer: HttpAnswer) -> bool:
+    """Whether this is a server error that every request with the same key will get.
+
+    A failure that is not stored may hide an earlier success, so the provider has to mark the answer
+    as a replay. If its headers are missing altogether (a gateway may drop them), a 500 with its own
+    error document is taken for a stored one.
+    """
+    if answer.is_replay or "Request-Id" in answer.headers:
+        return answer.is_replay and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    error = _document(answer).get("error")
+    is_own = isinstance(error, dict) and error.get("type") == "api_error"
+    return is_own and answer.status == HTTPStatus.INTERNAL_SERVER_ERROR
+
+
+def _outcome_of(refund: Mapping[str, Any]) -> Refused | NotYet | None:
+    if "error" in refund:
+        return _refused(refund["error"])
+    name, status = f"refund {_id_of(refund)}", refund.get("status")
+    if status == "succeeded":
+        return None
+    if status in _REFUND_PENDING:
+        return NotYet(
+            f"{name} is pending: {refund.get('pending_reason') or status}", REFUND_POLL_MS
+        )
+    if status in ("failed", "canceled"):
+        reason = refund.get("failure_reason") or "unknown"
+        return Refused(
+            RefusalCode.PAYMENT_REFUSED,
+            f"{name} has status {status} ({reason}): repay the customer another way, then resolve "
+            "the step",
+        )
+    raise UnknownEffectError(f"{name} has the unknown status {status!r}")
 
 
 def _is_mistake(found: dict[str, Any]) -> bool:
@@ -285,13 +375,6 @@ def _id_of(found: Mapping[str, Any]) -> str:
     if not isinstance(found_id, str) or not found_id.replace("_", "").isalnum():
         raise UnknownEffectError("an answer has no id")
     return found_id
-
-
-def _list_of(found: Mapping[str, Any]) -> list[dict[str, Any]]:
-    listed = found.get("data")
-    if not isinstance(listed, list):
-        raise UnknownEffectError("an answer has no list")
-    return listed
 
 
 def _wrong(problem: str) -> DefiniteError:

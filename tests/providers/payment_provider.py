@@ -4,18 +4,21 @@
 
 starts it on 127.0.0.1, where every tenth request is done and its answer lost. Cards are tokens:
 `tok_chargeDeclined` is declined, every other one pays. The secret key is SECRET_KEY.
+
+It is as strict as the documentation: it rejects unknown parameters and those that a request's API
+version lacks, replays stored answers (errors too), and returns lists a page at a time.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import copy
 import itertools
-import json
 import re
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import parse_qsl
@@ -34,32 +37,98 @@ MOVES = {
     "capture": ("requires_capture", "succeeded"),
 }
 CANCELABLE = ("requires_payment_method", "requires_capture")
-FAULTS = ("lost", "late", "twice", "500", "html", "busy")
+# "500" is stored with the key after the request had its effect; "down" comes before all that
+FAULTS = ("lost", "late", "twice", "500", "down", "html", "busy")
+# The account's default is the last one
+VERSIONS = ("2026-08-26.dahlia", "2026-09-30.endive")
+KEY_CHARS_MAX, AMOUNT_MAX, PAGE_MAX = 255, 99_999_999, 100
+# By method and path: the required parameters, and the optional ones
+ENDPOINTS = {
+    "POST payment_methods": ("type card[token]", ""),
+    "POST payment_intents": (
+        "amount currency",
+        "capture_method metadata[key] payment_method_types[]",
+    ),
+    "GET payment_intents/search": ("query", "limit page"),
+    "GET payment_intents/ID": ("", ""),
+    "POST payment_intents/ID/confirm": ("payment_method", "error_on_requires_action"),
+    "POST payment_intents/ID/capture": ("", ""),
+    "POST payment_intents/ID/cancel": ("", ""),
+    "GET refunds": ("", "payment_intent limit starting_after"),
+    "POST refunds": ("payment_intent", "amount metadata[key]"),
+}
 
 
 def error(status: int, kind: str, code: str, message: str, **more: Any) -> tuple[int, dict]:
     return status, {"error": {"type": kind, "code": code, "message": message} | more}
 
 
+def invalid(code: str, message: str, status: int = 400, **more: Any) -> tuple[int, dict]:
+    return error(status, "invalid_request_error", code, message, **more)
+
+
+def rejection(method: str, path: str, given: dict, headers: Mapping[str, str]) -> tuple | None:
+    """The error for a request that is not valid; it is not stored with the key."""
+    endpoint = f"{method} {re.sub(r'/pi_[^/]+', '/ID', path)}"
+    required, optional = (set(names.split()) for names in ENDPOINTS.get(endpoint, ("", "")))
+    version = headers.get("stripe-version", VERSIONS[-1])
+    unknown, missing = given.keys() - required - optional, required - given.keys()
+    checks = [
+        (headers.get("authorization") != f"Bearer {SECRET_KEY}", 401, "", "Invalid API key"),
+        (version not in VERSIONS, 400, "", f"Invalid API version: {version}"),
+        (endpoint not in ENDPOINTS, 404, "", f"No such endpoint: {endpoint}"),
+        (len(headers.get("idempotency-key", "")) > KEY_CHARS_MAX, 400, "", "Key is too long"),
+        (unknown, 400, "parameter_unknown", f"Unknown: {unknown}"),
+        (missing, 400, "parameter_missing", f"Missing: {missing}"),
+        (not 1 <= int(given.get("limit", 1)) <= PAGE_MAX, 400, "", "Limit is out of range"),
+        (
+            "payment_method_types[]" in given and version >= "2026-09-30",
+            400,
+            "payment_method_types_no_longer_supported",
+            "This version has no payment_method_types",
+        ),
+    ]
+    return next(
+        (invalid(code, text, status) for fails, status, code, text in checks if fails), None
+    )
+
+
+def page_of(found: list[dict], after: str | None, given: dict) -> dict:
+    """One page of a list, the newest first."""
+    rest = found[::-1]
+    if after is not None:
+        rest = rest[[one["id"] for one in rest].index(after) + 1 :]
+    limit = int(given.get("limit", 10))
+    return {"object": "list", "data": rest[:limit], "has_more": len(rest) > limit}
+
+
 class PaymentProvider:
     """The provider's books, and the faults of its answers.
+
+    Args:
+        earlier: a provider with whose payments this one begins.
 
     Attributes:
         fault: takes the number of a request, from 1, and returns one of FAULTS or "".
         payments: every payment by id, as the provider answers it.
         refunds: every refund.
+        refund_status: the status that a new refund gets.
+        search_lags: whether the search finds nothing yet; it is only eventually consistent.
         requests: (method, path, parameters, idempotency key) of every request.
     """
 
-    def __init__(self, fault: Callable[[int], str] = lambda _: "") -> None:
+    def __init__(
+        self, fault: Callable[[int], str] = lambda _: "", earlier: PaymentProvider | None = None
+    ) -> None:
         self.fault = fault
-        self.payments: dict[str, dict] = {}
+        self.payments: dict[str, dict] = copy.deepcopy(earlier.payments) if earlier else {}
         self.refunds: list[dict] = []
+        self.refund_status, self.search_lags = "succeeded", False
         self.requests: list[tuple[str, str, dict, str]] = []
         self._cards: dict[str, str] = {}
         self._answers: dict[str, tuple[tuple[str, dict], tuple[int, dict]]] = {}
         self._running: set[str] = set()
-        self._ids = itertools.count(1)
+        self._ids = itertools.count(1_000_000 if earlier else 1)
         self.app = Starlette(
             routes=[Route("/v1/{path:path}", self._serve, methods=["GET", "POST"])]
         )
@@ -74,56 +143,55 @@ class PaymentProvider:
 
     @property
     def refunded_minor(self) -> int:
-        return sum(refund["amount"] for refund in self.refunds)
+        return sum(r["amount"] for r in self.refunds if r["status"] == "succeeded")
 
     def forget_keys(self) -> None:
         """Do what happens to idempotency keys after a day."""
         self._answers.clear()
+
+    def answer(
+        self, method: str, path: str, given: dict, headers: Mapping[str, str], fault: str = ""
+    ) -> Response:
+        """Do what is asked, or repeat the answer that the key has got before, whatever it was."""
+        if rejected := rejection(method, path, given, headers):
+            return _json(rejected)
+        key = headers.get("idempotency-key", "") if method == "POST" else ""
+        if key in self._answers:
+            before, answer = self._answers[key]
+            if before == (path, given):
+                return _json(answer, {"Idempotent-Replayed": "true"})
+            return _json(error(400, "idempotency_error", "", "The key has another request"))
+        answer = self._do(method, path, given)
+        if fault == "500":
+            answer = error(500, "api_error", "", "An unknown error occurred")
+        if key:
+            self._answers[key] = (path, given), copy.deepcopy(answer)
+        return _json(answer)
 
     async def _serve(self, request: Request) -> Response:
         path = request.path_params["path"]
         form = dict(parse_qsl((await request.body()).decode()))
         key = request.headers.get("idempotency-key", "")
         self.requests.append((request.method, path, form, key))
-        if request.headers.get("authorization") != f"Bearer {SECRET_KEY}":
-            return _json(error(401, "invalid_request_error", "", "Invalid API Key provided"))
         fault = self.fault(len(self.requests))
         if fault == "busy":
-            return _json(error(429, "invalid_request_error", "rate_limit", "Too many requests"))
-        if key in self._running:
+            return _json(invalid("rate_limit", "Too many requests", 429), {"Retry-After": "2"})
+        if fault == "down":
+            return _json(error(500, "api_error", "", "An unknown error occurred"))
+        if key and key in self._running:
             return _json(error(409, "idempotency_error", "idempotency_key_in_use", "in use"))
         self._running.add(key)
         try:
             if fault == "late":
                 await asyncio.sleep(LATE_S)
-            parameters = form or dict(request.query_params)
-            answer = self._once(key, request.method, path, parameters, fault)
-            if fault == "twice":
-                answer = self._once(key, request.method, path, parameters, fault)
+            given = form or dict(request.query_params)
+            for _ in range(2 if fault == "twice" else 1):
+                answer = self.answer(request.method, path, given, request.headers, fault)
         finally:
             self._running.discard(key)
         if fault == "lost":
             return _Lost()
-        return HTMLResponse("<h1>Bad Gateway</h1>", 502) if fault == "html" else _json(answer)
-
-    def _once(
-        self, key: str, method: str, path: str, parameters: dict, fault: str
-    ) -> tuple[int, dict]:
-        """Do what is asked, or repeat the answer that the key has got before, whatever it was."""
-        asked = (path, parameters)
-        if key and key in self._answers:
-            before, answer = self._answers[key]
-            if before == asked:
-                return answer
-            return error(
-                400, "idempotency_error", "", "Keys can only be used with the same request"
-            )
-        answer = self._do(method, path, parameters)
-        if fault == "500":
-            answer = error(500, "api_error", "", "An unknown error occurred")
-        if key:
-            self._answers[key] = asked, answer
-        return json.loads(json.dumps(answer))
+        return HTMLResponse("<h1>Bad Gateway</h1>", 502) if fault == "html" else answer
 
     def _do(self, method: str, path: str, given: dict) -> tuple[int, dict]:
         match path.split("/"):
@@ -132,12 +200,10 @@ class PaymentProvider:
             case ["payment_intents"]:
                 answer = self._create(given)
             case ["payment_intents", "search"]:
-                (key,) = re.findall(r"^metadata\['key'\]:'([^']+)'$", given["query"])
-                found = [p for p in self.payments.values() if p["metadata"]["key"] == key]
-                answer = 200, {"object": "search_result", "data": found}
+                answer = 200, self._search(given)
             case ["refunds"] if method == "GET":
                 found = [r for r in self.refunds if r["payment_intent"] == given["payment_intent"]]
-                answer = 200, {"object": "list", "data": found}
+                answer = 200, page_of(found, given.get("starting_after"), given)
             case ["refunds"]:
                 answer = self._refund(given)
             case ["payment_intents", name, *action] if name in self.payments:
@@ -146,6 +212,14 @@ class PaymentProvider:
                 text = f"No such thing: {path}"
                 answer = error(404, "invalid_request_error", "resource_missing", text)
         return answer
+
+    def _search(self, given: dict) -> dict:
+        (key,) = re.findall(r"^metadata\['key'\]:'([^']+)'$", given["query"])
+        found = [p for p in self.payments.values() if p["metadata"]["key"] == key]
+        after = given["page"].removeprefix("after-") if "page" in given else None
+        page = page_of([] if self.search_lags else found, after, given)
+        following = f"after-{page['data'][-1]['id']}" if page["has_more"] else None
+        return page | {"object": "search_result", "next_page": following}
 
     def _add_card(self, token: str) -> tuple[int, dict]:
         if not token.startswith("tok_"):
@@ -163,6 +237,10 @@ class PaymentProvider:
             return error(
                 400, "invalid_request_error", "amount_too_small", "Amount must be 30 or more"
             )
+        if amount > AMOUNT_MAX:
+            return invalid("amount_too_large", "Amount has more than eight digits", param="amount")
+        if not re.fullmatch("[a-z]{3}", given["currency"]):
+            return invalid("", "Invalid currency", param="currency")
         name = f"pi_{next(self._ids)}"
         self.payments[name] = {
             "id": name,
@@ -195,8 +273,14 @@ class PaymentProvider:
         return 200, payment
 
     def _refund(self, given: dict) -> tuple[int, dict]:
-        payment, amount = self.payments[given["payment_intent"]], int(given["amount"])
-        refunded = sum(r["amount"] for r in self.refunds if r["payment_intent"] == payment["id"])
+        payment, amount = self.payments.get(given["payment_intent"]), int(given["amount"])
+        if payment is None:
+            return invalid("resource_missing", "No such payment", param="payment_intent")
+        refunded = sum(
+            r["amount"]
+            for r in self.refunds
+            if r["payment_intent"] == payment["id"] and r["status"] not in ("failed", "canceled")
+        )
         if payment["status"] != "succeeded" or amount > payment["amount"] - refunded:
             text = "Refund amount is greater than unrefunded amount on charge"
             return error(400, "invalid_request_error", "charge_already_refunded", text)
@@ -206,7 +290,7 @@ class PaymentProvider:
             "amount": amount,
             "payment_intent": payment["id"],
             "metadata": {"key": given["metadata[key]"]},
-            "status": "succeeded",
+            "status": self.refund_status,
         }
         self.refunds.append(refund)
         return 200, refund
@@ -221,8 +305,8 @@ class _Lost(Response):
         await send({"type": "http.response.body", "body": b"{"})
 
 
-def _json(answer: tuple[int, dict]) -> Response:
-    return JSONResponse(answer[1], answer[0])
+def _json(answer: tuple[int, dict], headers: dict[str, str] | None = None) -> Response:
+    return JSONResponse(answer[1], answer[0], {"Request-Id": "req_1"} | (headers or {}))
 
 
 def every(number: int, fault: str) -> Callable[[int], str]:

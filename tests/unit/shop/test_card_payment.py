@@ -10,9 +10,10 @@ import httpx2
 import pytest
 from pydantic import SecretStr
 
-from providers.payment_provider import SECRET_KEY, PaymentProvider, serving
+from providers.payment_provider import SECRET_KEY, VERSIONS, PaymentProvider, serving
 from raytx import Call, NotYet, Refused
 from raytx.actors.runtime.provider import is_unreachable
+from raytx.actors.shop import payment_intents
 from raytx.actors.shop.card_payment import CardPayment, CardRequest, PayBackRequest
 from raytx.actors.shop.payment import Authorized
 from raytx.actors.shop.payment_intents import KEYS_KEPT_MS, PaymentIntents
@@ -129,13 +130,111 @@ async def test_a_prepare_without_an_answer_is_repeated_or_undone(
         assert shop.provider.held_minor == PENCE
         assert len(shop.provider.payments) == 1
         assert held.authorization in shop.provider.payments
-    elif request_number == 1:
-        # The provider repeats the 500 for a day; no payment was confirmed without its id
-        with pytest.raises(UnknownEffectError):
-            await shop.rollback(call())
-        return
     await shop.rollback(call())
-    assert {p["status"] for p in shop.provider.payments.values()} == {"canceled"}
+    # No request learns the id of a payment whose creation has a stored 500
+    left = "requires_payment_method" if (fault, request_number) == ("500", 1) else "canceled"
+    assert {p["status"] for p in shop.provider.payments.values()} == {left}
+
+
+async def test_a_stored_500_is_marked_and_its_payment_is_never_confirmed(shop: Shop) -> None:
+    shop.faults = ["500"]
+    with pytest.raises(UnknownEffectError, match=r"answered 500$"):
+        await shop.rollback(call())
+    await shop.rollback(call())
+    with pytest.raises(UnknownEffectError, match=r"500 \(stored with the idempotency key\)"):
+        await shop.prepare(call())
+    assert shop.provider.held_minor == 0
+
+
+async def test_a_500_that_is_not_stored_ends_no_rollback(shop: Shop) -> None:
+    await shop.prepare(call())
+    shop.faults, shop.provider.search_lags = ["down"], True
+    with pytest.raises(UnknownEffectError, match="answered 500"):
+        await shop.rollback(call())
+    await shop.rollback(call())
+    assert shop.provider.held_minor == 0
+
+
+async def test_without_the_providers_headers_the_search_decides() -> None:
+    paths = []
+
+    def gateway(request: httpx2.Request) -> httpx2.Response:
+        paths.append(request.url.path.removeprefix("/v1/payment_intents"))
+        if not paths[-1]:
+            return httpx2.Response(500, json={"error": {"type": "api_error"}})
+        payment = {"id": "pi_1", "status": "canceled"}
+        return httpx2.Response(200, json={"data": [payment]} if request.url.query else payment)
+
+    provider = PaymentIntents("https://cards", SecretStr("key"), httpx2.MockTransport(gateway))
+    await provider.cancel_unknown("held", PENCE, "GBP", is_old=False)
+    assert paths == ["", "/search", "/pi_1/cancel"]
+
+
+async def test_the_provider_says_when_to_try_again(shop: Shop) -> None:
+    shop.faults = ["busy"]
+    with pytest.raises(UnknownEffectError) as raised:
+        await shop.prepare(call())
+    assert raised.value.retry_after_ms == 2_000
+
+
+async def paid(shop: Shop) -> str:
+    held = await shop.prepare(call())
+    await shop.commit(call(), held)
+    return held.authorization
+
+
+@pytest.mark.parametrize("age_ms", [0, KEYS_KEPT_MS + 1])
+@pytest.mark.parametrize("first", ["pending", "requires_action"])
+@pytest.mark.parametrize("last", ["succeeded", "failed", "canceled"])
+async def test_a_refund_counts_once_it_has_succeeded(shop: Shop, age_ms, first, last) -> None:
+    payment, refund = await paid(shop), call(2, age_ms)
+    shop.provider.refund_status = first
+    waiting = await shop.pay_back(refund, payment, 30)
+    assert isinstance(waiting, NotYet)
+    assert waiting.retry_after_ms == 60_000
+    shop.provider.refunds[0] |= {"status": last, "failure_reason": "lost_or_stolen_card"}
+    found = await shop.pay_back(refund, payment, 30)
+    if last == "succeeded":
+        assert found.amount_minor == 30
+    else:
+        assert found.code == "PAYMENT_REFUSED"
+        assert f"has status {last} (lost_or_stolen_card)" in found.message
+    assert len(shop.provider.refunds) == 1
+
+
+async def test_a_refund_with_an_unknown_status_is_not_paid(shop: Shop) -> None:
+    shop.provider.refund_status = "reviewed"
+    with pytest.raises(UnknownEffectError, match="unknown status 'reviewed'"):
+        await shop.pay_back(call(2), await paid(shop), 30)
+
+
+async def test_a_refund_behind_a_stored_500_is_found(shop: Shop) -> None:
+    payment = await paid(shop)
+    shop.faults = [NO_FAULT, "500"]
+    with pytest.raises(UnknownEffectError):
+        await shop.pay_back(call(2), payment, 30)
+    assert (await shop.pay_back(call(2), payment, 30)).amount_minor == 30
+    assert shop.provider.refunded_minor == 30
+
+
+async def test_lists_and_searches_are_read_to_their_last_page(shop: Shop) -> None:
+    provider, old = shop.provider, call(2, KEYS_KEPT_MS + 1)
+    payment = await paid(shop)
+    await shop.pay_back(old, payment, 30)
+    held = provider.payments[(await shop.prepare(old)).authorization]
+    for number in range(1_000, 1_100):
+        provider.refunds.append(provider.refunds[0] | {"id": f"re_{number}", "amount": 1})
+        provider.refunds[-1]["metadata"] = {}
+        provider.payments[f"pi_{number}"] = held | {"id": f"pi_{number}", "status": "canceled"}
+    provider.forget_keys()
+    await shop.pay_back(old, payment, 30)
+    await shop.rollback(old)
+    assert (provider.refunded_minor, provider.held_minor) == (130, 0)
+
+
+async def test_the_accounts_default_version_would_refuse_a_payment(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr(payment_intents, "API_VERSION", VERSIONS[-1])
+    assert "payment_method_types_no_longer_supported" in (await shop.prepare(call())).message
 
 
 @pytest.mark.parametrize("fault", ["late", "twice"])
@@ -159,14 +258,14 @@ async def test_what_is_older_than_the_keys_is_searched(shop: Shop) -> None:
     shop.provider.forget_keys()
     await shop.rollback(old)
     assert {p["status"] for p in shop.provider.payments.values()} == {"canceled"}
-    paid = await shop.prepare(call(2))
-    await shop.commit(call(2), paid)
+    other = await shop.prepare(call(2))
+    await shop.commit(call(2), other)
     refund = call(3, age_ms=KEYS_KEPT_MS + 1)
     for _ in range(2):
-        assert (await shop.pay_back(refund, paid.authorization, 40)).amount_minor == 40
+        assert (await shop.pay_back(refund, other.authorization, 40)).amount_minor == 40
         shop.provider.forget_keys()
     assert shop.provider.refunded_minor == 40
-    assert held.authorization != paid.authorization
+    assert held.authorization != other.authorization
 
 
 async def test_a_wrong_key_is_no_refusal(shop: Shop) -> None:
