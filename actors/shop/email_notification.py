@@ -8,14 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import smtplib
 import ssl
-from email.errors import MessageError
-from email.headerregistry import Address
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from email import policy
+from email.charset import Charset
 from email.message import EmailMessage
-from email.utils import localtime
-from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
+from email.utils import format_datetime, localtime
+from itertools import repeat
+from urllib.parse import SplitResult, parse_qs, quote, unquote, urlsplit
 
+import idna
 from pydantic import SecretStr
 
 from raytx.actors.models import Identifier, RefusalCode
@@ -24,12 +30,24 @@ from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent,
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 URL_VARIABLE, SENDER_VARIABLE = "RAYTX_SMTP_URL", "RAYTX_SMTP_FROM"
-# For each answer of the server
-ANSWER_S_MAX = 20
+# For each reply of the server. RFC 5321, 4.5.3.2.6, asks for this long after the end of the data:
+# a client that gives up earlier sends a message again that the server has accepted
+ANSWER_S_MAX = 600
+# The reply to QUIT changes nothing
+QUIT_S_MAX = 2
+CONNECTIONS_MAX = 16
 # By scheme
 _PORTS = {"smtp": 587, "smtps": 465}
 # From this status on, SMTP servers refuse for good
 _PERMANENT = 500
+# RFC 5321, 4.1.2, with the non-ASCII characters of RFC 6531
+_ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~\-\x80-\U0010ffff]+"
+_LOCAL_PART = re.compile(rf'{_ATOM}(\.{_ATOM})*|"([^"\\]|\\.)+"')
+_DOMAIN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*|\[[A-Za-z0-9.:]+\]")
+# Mail programs decode text that begins like this (RFC 2047)
+_ENCODED_WORD = "=?"
+# Longer subjects are encoded, which folds them; a line may have 998 characters
+_PLAIN_SUBJECT_CHARS_MAX = 900
 
 
 class EmailRequest(SendRequest):
@@ -81,11 +99,11 @@ class MailServer:
                 ErrorCode.CONFIG,
                 f"{URL_VARIABLE} must be smtp://USER:PASSWORD@HOST:PORT or smtps://...",
             )
-        try:
-            has_domain = bool(Address(addr_spec=self._sender).domain)
-        except (ValueError, IndexError, MessageError):
-            has_domain = False
-        if not has_domain:
+        if not unquote(parts.netloc.rpartition("@")[0]).isascii():
+            raise DefiniteError(
+                ErrorCode.CONFIG, f"the user and password in {URL_VARIABLE} must be ASCII"
+            )
+        if not _mailbox(self._sender):
             raise DefiniteError(
                 ErrorCode.CONFIG,
                 f"set {SENDER_VARIABLE} to the address that messages come from, such as "
@@ -102,17 +120,16 @@ class MailServer:
             OSError: no server, or one that does not answer.
             smtplib.SMTPException: the server refuses for now, or the login or the sender.
         """
-        message, domain = EmailMessage(), self._sender.rpartition("@")[2]
-        try:
-            message["To"] = Address(addr_spec=address)
-        except (ValueError, IndexError, MessageError):
+        sender, recipient = _mailbox(self._sender), _mailbox(address)
+        if not recipient:
             return _refused("it is no e-mail address")
-        message["From"], message["Subject"], message["Date"] = self._sender, subject, localtime()
-        message["Message-ID"] = f"<{message_id}@{domain}>"
-        message.set_content(text)
-        with self._connect(domain) as server:
+        message = _message(sender, recipient, subject, text, message_id)
+        options = [] if message.isascii() else ["SMTPUTF8", "BODY=8BITMIME"]
+        with self._session(sender.rpartition("@")[2]) as server:
+            if options and not server.has_extn("SMTPUTF8"):
+                return _refused("the server lacks SMTPUTF8, which a non-ASCII address needs")
             try:
-                server.send_message(message, self._sender, [address])
+                server.sendmail(sender, [recipient], message, options)
             except smtplib.SMTPRecipientsRefused as error:
                 ((code, answer),) = error.recipients.values()
                 if code < _PERMANENT:
@@ -122,11 +139,10 @@ class MailServer:
                 if error.smtp_code < _PERMANENT:
                     raise
                 return _refused(f"{error.smtp_code} {_text(error.smtp_error)}")
-            except smtplib.SMTPNotSupportedError:
-                return _refused("the server takes no address with such letters")
         return None
 
-    def _connect(self, domain: str) -> smtplib.SMTP:
+    @contextmanager
+    def _session(self, domain: str) -> Iterator[smtplib.SMTP]:
         parts = self._parts()
         port = parts.port or _PORTS[parts.scheme]
         host, context = parts.hostname or "", ssl.create_default_context()
@@ -136,15 +152,18 @@ class MailServer:
             )
         else:
             server = smtplib.SMTP(host, port, domain, timeout=ANSWER_S_MAX)
-        try:
+        with closing(server):
             if parts.scheme == "smtp" and parse_qs(parts.query).get("starttls") != ["no"]:
                 server.starttls(context=context)
+            server.ehlo_or_helo_if_needed()
             if parts.username:
                 server.login(unquote(parts.username), unquote(parts.password or ""))
-        except BaseException:
-            server.close()
-            raise
-        return server
+            yield server
+            # The reply to the data has settled the outcome, whatever happens to QUIT
+            with suppress(OSError):
+                if server.sock is not None:
+                    server.sock.settimeout(QUIT_S_MAX)
+                    server.quit()
 
     def _parts(self) -> SplitResult:
         return urlsplit(self._url.get_secret_value())
@@ -158,7 +177,7 @@ class EmailNotification(Notification):
     """
 
     def __init__(self, server: MailServer) -> None:
-        self.server = server
+        self.server, self._sends = server, _Sends()
         super().__init__()
 
     def check_settings(self) -> None:
@@ -169,12 +188,13 @@ class EmailNotification(Notification):
     async def ask_send(self, request: EmailRequest) -> str | Refused:
         """Send the confirmation; returns its Message-ID, "" if it was not sent.
 
-        A repeat sends it again with the same Message-ID.
+        A repeat waits for a send that is still running. Otherwise it sends the message again, with
+        the same Message-ID.
         """
         if not self.server:
             return ""
-        refused = await asyncio.to_thread(
-            self.server.send,
+        refused = await self._sends.run(
+            self.server,
             request.email,
             f"Order {request.order_id} is confirmed",
             f"{confirmation(request)}\n",
@@ -196,6 +216,68 @@ class EmailNotification(Notification):
             state[key] = [request.phone, confirmation(request)]
             channels.append(SMS)
         return Delivered(channels=channels, emailed=True)
+
+
+class _Sends:
+    """The sends that are running, or whose result no attempt has collected yet.
+
+    A send may outlast the attempt that started it, since `call_ms_max` is below `ANSWER_S_MAX`.
+    """
+
+    def __init__(self) -> None:
+        # Not the loop's default threads: slow sends would take them all, and block name lookups
+        self._threads = ThreadPoolExecutor(CONNECTIONS_MAX, "smtp")
+        self._by_id: dict[str, asyncio.Future[Refused | None]] = {}
+
+    async def run(
+        self, server: MailServer, address: str, subject: str, text: str, message_id: str
+    ) -> Refused | None:
+        """Start the send of a message unless there is one, and wait for its result."""
+        send = self._by_id.get(message_id)
+        if send is None:
+            send = self._by_id[message_id] = asyncio.get_running_loop().run_in_executor(
+                self._threads, server.send, address, subject, text, message_id
+            )
+        # If this attempt is cancelled, the send goes on and stays here for the next one
+        await asyncio.wait([send])
+        if self._by_id.get(message_id) is send:
+            del self._by_id[message_id]
+        return send.result()
+
+
+def _mailbox(address: str) -> str:
+    """The address with its domain in ASCII (IDNA 2008); "" if it is not a single valid address."""
+    local_part, _, domain = address.strip().rpartition("@")
+    try:
+        domain = domain if domain.isascii() else idna.encode(domain, uts46=True).decode()
+    except UnicodeError:
+        return ""
+    is_plain = local_part.isprintable() and _ENCODED_WORD not in local_part
+    is_valid = is_plain and _LOCAL_PART.fullmatch(local_part) and _DOMAIN.fullmatch(domain)
+    return f"{local_part}@{domain}" if is_valid else ""
+
+
+def _message(sender: str, recipient: str, subject: str, text: str, message_id: str) -> bytes:
+    """Encode a message; it is all ASCII unless the local part of an address is not.
+
+    `EmailMessage` does not write these headers, because it decodes encoded words in their values,
+    line breaks included.
+    """
+    is_plain = subject.isascii() and subject.isprintable() and _ENCODED_WORD not in subject
+    if not is_plain or len(subject) > _PLAIN_SUBJECT_CHARS_MAX:
+        # A line with an encoded word may have 76 characters, the header's name included
+        words = Charset("utf-8").header_encode_lines(subject, repeat(76 - len("Subject: ")))
+        subject = "\r\n ".join(filter(None, words))
+    headers = {
+        "From": sender,
+        "To": recipient,
+        "Subject": subject,
+        "Date": format_datetime(localtime()),
+        "Message-ID": f"<{quote(message_id, safe='')}@{sender.rpartition('@')[2]}>",
+    }
+    body = EmailMessage(policy.SMTP.clone(cte_type="7bit"))
+    body.set_content(text)
+    return "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode() + bytes(body)
 
 
 def _refused(why: str) -> Refused:

@@ -17,12 +17,19 @@ class Mailbox:
 
     Attributes:
         messages: as they were received.
+        envelopes: their recipients, options and bytes.
+        may_answer: while it is cleared, a message is kept and the reply to its data is withheld.
+        goodbye: the reply to QUIT.
         refused: the answer to each address that is not taken.
         logins: (user, password) of every login.
     """
 
     def __init__(self) -> None:
         self.messages: list[EmailMessage] = []
+        self.envelopes: list[Any] = []
+        self.received, self.may_answer = asyncio.Event(), asyncio.Event()
+        self.may_answer.set()
+        self.goodbye = "221 Bye"
         self.refused: dict[str, str] = {}
         self.logins: list[tuple[str, str]] = []
 
@@ -36,7 +43,13 @@ class Mailbox:
 
     async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:  # noqa: N802
         self.messages.append(message_from_bytes(envelope.content, policy=policy.default))
+        self.envelopes.append(envelope)
+        self.received.set()
+        await self.may_answer.wait()
         return "250 OK"
+
+    async def handle_QUIT(self, *_: Any) -> str:  # noqa: N802
+        return self.goodbye
 
     def login(
         self, _server: Any, _session: Any, _envelope: Any, _mechanism: str, data: Any

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import smtplib
 import ssl
 from pathlib import Path
@@ -115,6 +116,7 @@ async def test_a_server_without_encryption_gets_nothing() -> None:
     ("url", "sender", "problem"),
     [
         ("mail.example.org:25", "a@example.org", "RAYTX_SMTP_URL must be"),
+        ("smtp://user:h%C3%ADdden@mail.example.org", "a@example.org", "must be ASCII"),
         ("smtp://[", "a@example.org", "RAYTX_SMTP_URL must be"),
         ("smtp://mail.example.org:x", "a@example.org", "RAYTX_SMTP_URL must be"),
         ("smtp://user:hidden@mail.example.org", "", "set RAYTX_SMTP_FROM"),
@@ -125,3 +127,100 @@ def test_wrong_settings_are_named(url: str, sender: str, problem: str) -> None:
     with pytest.raises(DefiniteError, match=problem) as raised:
         service(url, sender)
     assert "hidden" not in str(raised.value)
+
+
+async def delivered(*, sender="orders@example.org", smtputf8=False, goodbye="221 Bye", **changes):
+    """Send one confirmation; returns the answer and the server's mailbox."""
+    mailbox = Mailbox()
+    mailbox.goodbye = goodbye
+    async with receiving(mailbox, enable_SMTPUTF8=smtputf8) as port:
+        sends = service(f"smtp://127.0.0.1:{port}?starttls=no", sender)
+        return await sends.ask_send(REQUEST.model_copy(update=changes)), mailbox
+
+
+@pytest.mark.parametrize(
+    "goodbye", ["421 closing", "221-the connection ends here", "x" * 9_000], ids=len
+)
+async def test_a_message_that_was_accepted_is_sent_whatever_quit_says(goodbye: str) -> None:
+    answer, mailbox = await delivered(goodbye=goodbye)
+    assert (answer, len(mailbox.messages)) == ("0a1b", 1)
+
+
+async def test_repeats_wait_for_a_slow_send_and_other_messages_do_not() -> None:
+    mailbox = Mailbox()
+    mailbox.may_answer.clear()
+    async with receiving(mailbox) as port, asyncio.timeout(30):
+        sends = service(f"smtp://127.0.0.1:{port}?starttls=no")
+        given_up = asyncio.create_task(sends.ask_send(REQUEST))
+        await mailbox.received.wait()
+        mailbox.received.clear()
+        given_up.cancel()
+        other = REQUEST.model_copy(update={"message_id": "2c3d"})
+        later = asyncio.gather(*map(sends.ask_send, (REQUEST, REQUEST, other)))
+        await mailbox.received.wait()
+        mailbox.may_answer.set()
+        assert await later == ["0a1b", "0a1b", "2c3d"]
+    assert [one["Message-ID"][1:5] for one in mailbox.messages] == ["0a1b", "2c3d"]
+
+
+async def test_the_reply_to_the_data_may_take_ten_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits_s, data = [], smtplib.SMTP.data
+
+    def watched(server: smtplib.SMTP, message: bytes):
+        limits_s.append(server.sock.gettimeout())
+        return data(server, message)
+
+    monkeypatch.setattr(smtplib.SMTP, "data", watched)
+    await delivered()
+    assert limits_s == [600]
+
+
+@pytest.mark.parametrize(
+    "order_id",
+    ["=?utf-8?q?1=0D=0AX-Extra:_1?=", "=?utf-8?b?QQ==?=", "注文-1", "é " * 120 + "1", "7" * 255],
+    ids=lambda text: text[:12],
+)
+async def test_an_order_id_arrives_as_text_in_seven_bits(order_id: str) -> None:
+    _, mailbox = await delivered(order_id=order_id, message_id="a> <é")
+    (message,), (envelope,) = mailbox.messages, mailbox.envelopes
+    assert message["Subject"] == f"Order {order_id} is confirmed"
+    assert message.get_content().strip() == TEXT.replace("order-1", order_id)
+    assert message["Message-ID"] == "<a%3E%20%3C%C3%A9@example.org>"
+    assert "X-Extra" not in message
+    assert envelope.original_content.isascii()
+
+
+@pytest.mark.parametrize(
+    ("address", "sent_to"),
+    [
+        ("ann@bücher.example", "ann@xn--bcher-kva.example"),
+        # IDNA 2003 would send it to another domain, strasse.example
+        ("ann@Straße.example", "ann@xn--strae-oqa.example"),
+        ("jörg@bücher.example", "jörg@xn--bcher-kva.example"),
+        ("o'neil+shop@example.org", "o'neil+shop@example.org"),
+        ('"a,b"@example.org', '"a,b"@example.org'),
+    ],
+)
+async def test_international_addresses_are_delivered(address: str, sent_to: str) -> None:
+    _, mailbox = await delivered(email=address, sender=address, smtputf8=not sent_to.isascii())
+    (envelope,) = mailbox.envelopes
+    assert (envelope.mail_from, envelope.rcpt_tos) == (sent_to, [sent_to])
+    assert f"\r\nTo: {sent_to}\r\n".encode() in envelope.original_content
+    assert envelope.smtp_utf8 is not sent_to.isascii()
+
+
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [
+        ("jörg@example.org", "the server lacks SMTPUTF8"),
+        ("=?utf-8?q?a=0D=0AX-Extra=3A1?=@example.org", "no e-mail address"),
+        ("ann(comment)@example.org", "no e-mail address"),
+        ("ann@example.org>", "no e-mail address"),
+        ('"a\x00"@example.org', "no e-mail address"),
+        ("ann@ü..example", "no e-mail address"),
+    ],
+)
+async def test_an_address_that_cannot_be_used_is_refused(address: str, problem: str) -> None:
+    refused, mailbox = await delivered(email=address)
+    assert problem in refused.message
+    assert mailbox.messages == []
