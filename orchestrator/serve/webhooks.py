@@ -2,25 +2,31 @@
 
 The outcomes are read from the transaction log, so none is lost when this process ends.
 The place's note `webhooks.json` has how far they were read, and which ones wait for a 2xx.
+
+Every limit applies per saga, so a receiver that hangs or a service that is down delays no other
+saga. A saga with too many undelivered outcomes stays behind in the log and catches up later.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
+import math
 import os
 import time
+from collections import Counter, defaultdict
 from contextlib import closing, suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, Self
-from urllib.parse import urlsplit
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 import msgspec
 
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.retry import RetryPolicy
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.http_connections import Connections
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.rpc.http_connections import Connections, configured_proxy, is_http_url
 from raytx.orchestrator.rpc.signed_messages import Signer
 from raytx.orchestrator.serve.documents import Event, as_document, encode
 from raytx.orchestrator.storage.owner_lock import try_lock
@@ -33,14 +39,19 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raytx.orchestrator.client.client import Client
+    from raytx.orchestrator.client.handle import Outcome
     from raytx.orchestrator.transaction_log.queries import TransactionSummary
+    from raytx.orchestrator.transaction_log.reader import StoredRecord
 
 STATE_SCHEMA: Final = 1
 # For all sagas that have no URL of their own
 ALL_SAGAS: Final = "*"
-# Outcomes that wait for a 2xx; with so many, no more are read
+# Outcomes of one saga that wait for a 2xx; with so many, no more of them are read
 WAITING_MAX: Final = 1_000
+# Concurrent requests for one saga
 SENDING_MAX: Final = 32
+# Records that one pass over the log reads
+READ_MAX: Final = 10_000
 ANSWER_S_MAX: Final = 15
 RETRY: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)
 # Another process writes the log, so there is no event to wait for
@@ -61,6 +72,8 @@ class WebhookState(msgspec.Struct, frozen=True):
         sequence: the last record of the log that was read.
         waiting: transactions among those read whose outcome has not been accepted.
         history: in which that record has its sequence; see `Position`.
+        behind: for each saga whose outcomes were not read as far as `sequence`, the last record
+            that was read for it.
     """
 
     schema: int
@@ -68,6 +81,12 @@ class WebhookState(msgspec.Struct, frozen=True):
     sequence: int
     waiting: list[str]
     history: int = 0
+    behind: dict[str, int] = {}
+
+
+class _Delivery(NamedTuple):
+    saga: str
+    task: asyncio.Task[None]
 
 
 class Webhooks:
@@ -75,29 +94,33 @@ class Webhooks:
 
     Args:
         client: of the deployment.
-        urls: by the saga's name; "*" = of all other sagas.
+        urls: by the saga's name; "*" = of all other sagas. A user and password in a URL are sent
+            as Basic authentication.
         secret: signs the messages, see `Signer`.
 
     Raises:
-        DefiniteError: E_CONFIG: a URL or the secret cannot be used; E_UNKNOWN_SAGA.
+        DefiniteError: E_CONFIG: a URL, the secret or the proxy cannot be used; E_UNKNOWN_SAGA.
     """
 
     def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
         for saga, url in urls.items():
-            if urlsplit(url).scheme not in {"http", "https"} or not urlsplit(url).hostname:
+            if not is_http_url(url):
                 raise DefiniteError(
                     ErrorCode.CONFIG, f"webhook of {saga}: write a URL, https://HOST/PATH"
                 )
             if saga != ALL_SAGAS:
                 client.deployment.app.saga(saga)
-        self._client, self._signer = client, Signer(secret)
-        self._receivers = {saga: Connections(url, ANSWER_S_MAX, None) for saga, url in urls.items()}
+        configured_proxy()
+        self._client, signer = client, Signer(secret)
+        by_url = {url: _Receiver(url, signer) for url in urls.values()}
+        self._receivers = {saga: by_url[url] for saga, url in urls.items()}
         self._place = client.deployment.place
         self._path = self._place.webhooks_path
         self._log, self._position = "", Position(0, 0)
-        # Outcomes that have not been accepted, by transaction; None: its task has not begun
-        self._waiting: dict[str, asyncio.Task[None] | None] = {}
-        self._places = asyncio.Semaphore(SENDING_MAX)
+        self._behind: dict[str, int] = {}
+        # Transactions whose outcome the last run did not deliver, until they are in `_waiting`
+        self._left_over: list[str] = []
+        self._waiting: dict[str, _Delivery] = {}
 
     async def __aenter__(self) -> Self:
         lock = os.open(
@@ -119,7 +142,7 @@ class Webhooks:
                 await asyncio.sleep(STANDBY_S)
             await self._send_all()
         finally:
-            tasks = [task for task in self._waiting.values() if task is not None]
+            tasks = [delivery.task for delivery in self._waiting.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -134,16 +157,12 @@ class Webhooks:
             try:
                 if not self._log:
                     await asyncio.to_thread(self._load)
-                # At first, what waits since the last run
-                unsent = [one for one, task in self._waiting.items() if task is None]
-                room = WAITING_MAX - len(self._waiting)
-                position, found = await asyncio.to_thread(self._read, unsent, room)
-                # At once, so that what is written never counts as read what nobody sends
-                self._position = position
+                waiting = Counter(delivery.saga for delivery in self._waiting.values())
+                # Nothing is awaited after the read: an outcome that counts as read is waiting
+                self._position, self._behind, found = await asyncio.to_thread(self._read, waiting)
+                self._left_over = []
                 for one in found:
                     self._start(one)
-                # The log has forgotten those whose task has not begun now
-                self._waiting = {one: task for one, task in self._waiting.items() if task}
                 if (state := self._state()) != written:
                     await asyncio.to_thread(self._save, state)
                     written = state
@@ -154,7 +173,8 @@ class Webhooks:
 
     def _state(self) -> WebhookState:
         history, sequence = self._position
-        return WebhookState(STATE_SCHEMA, self._log, sequence, list(self._waiting), history)
+        waiting = [*self._left_over, *self._waiting]
+        return WebhookState(STATE_SCHEMA, self._log, sequence, waiting, history, self._behind)
 
     def _load(self) -> None:
         """Read how far outcomes were sent; without a note, begin with what is decided from now."""
@@ -163,59 +183,78 @@ class Webhooks:
             self._position = log.end
             if stored is not None and stored.log == log.uuid:
                 self._position = log.resume(Position(stored.history, stored.sequence))
-                self._waiting = dict.fromkeys(stored.waiting)
+                self._left_over, self._behind = stored.waiting, stored.behind
             self._log = log.uuid
 
     def _save(self, state: WebhookState) -> None:
         self._place.write_note(WEBHOOKS, state)
 
-    def _read(self, unsent: list[str], room: int) -> tuple[Position, list[TransactionSummary]]:
-        """Read what was decided since the last call.
+    def _read(
+        self, waiting: Counter[str]
+    ) -> tuple[Position, dict[str, int], list[TransactionSummary]]:
+        """Read the decisions for which there is room.
 
         Args:
-            unsent: other transactions to look up.
-            room: how many decisions to read at most.
+            waiting: the number of undelivered outcomes by saga.
 
         Returns:
-            How far the log was read, and the transactions that the log knows.
+            How far the log was read, the sagas that are behind that, and the transactions.
         """
-        decided = []
         with closing(LogReader(self._place.read_log())) as log:
-            history, sequence = log.resume(self._position)
-            records = log.records_after(sequence) if room > 0 else iter(())
-            for record in records:
-                sequence = record.sequence
-                if isinstance(record.record, Decided):
-                    decided.append(record.record.transaction)
-                    if len(decided) == room:
-                        break
-            known = [log.lookup(one) for one in dict.fromkeys([*unsent, *decided])]
-        return Position(history, sequence), [one for one in known if one is not None]
+            history, head = log.resume(self._position)
+            # A failover may have cut off the end of the log
+            behind = {saga: min(last, head) for saga, last in self._behind.items()}
+            found = [one for one in map(log.lookup, self._left_over) if one is not None]
+            waiting.update(one.saga for one in found)
+            for saga in [saga for saga in behind if waiting[saga] < WAITING_MAX]:
+                more, last = _catch_up(
+                    log, saga, behind.pop(saga), head, WAITING_MAX - waiting[saga]
+                )
+                found += more
+                waiting[saga] += len(more)
+                if last < head:
+                    behind[saga] = last
+            for record in islice(log.records_after(head), READ_MAX):
+                head, one = record.sequence, _decided(log, record)
+                if one is None or one.saga in behind or self._receiver_of(one) is None:
+                    continue
+                if waiting[one.saga] < WAITING_MAX:
+                    found.append(one)
+                    waiting[one.saga] += 1
+                else:
+                    behind[one.saga] = head - 1
+        return Position(history, head), behind, found
+
+    def _receiver_of(self, found: TransactionSummary) -> _Receiver | None:
+        # A key that was cancelled before its submit has no saga; a failover may lose a decision
+        if not found.saga or not found.decided_ms:
+            return None
+        return self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
 
     def _start(self, found: TransactionSummary) -> None:
-        receiver = self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
-        # A key that was cancelled before its submit has no saga; a failover may lose a decision
-        if receiver is None or not found.saga or not found.decided_ms:
-            self._waiting.pop(found.transaction, None)
-            return
-        task = asyncio.create_task(self._send(receiver, found))
-        self._waiting[found.transaction] = task
+        # After a failover, a transaction may be decided a second time
+        if (earlier := self._waiting.pop(found.transaction, None)) is not None:
+            earlier.task.cancel()
+        if (receiver := self._receiver_of(found)) is not None:
+            task = asyncio.create_task(self._send(receiver, found))
+            self._waiting[found.transaction] = _Delivery(found.saga, task)
 
-    async def _send(self, receiver: Connections, found: TransactionSummary) -> None:
+    async def _send(self, receiver: _Receiver, found: TransactionSummary) -> None:
         """Send one outcome until it is accepted."""
         attempt, problem = 0, "not sent"
         while problem:
             attempt += 1
             try:
-                async with self._places:
-                    problem = await self._post(receiver, found)
+                # The results of a commit come from its services, so this waits while one is down
+                outcome = await self._client.lookup(transaction=found.transaction)
+                problem = await receiver.post(found.saga, _id_of(outcome), _body(found, outcome))
             except Exception as error:  # noqa: BLE001 - whatever it was, it is tried again
                 if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
                     _LOGGER.error(  # noqa: TRY400 - no traceback needed
                         "webhook of %s is given up: the log has forgotten it", found.transaction
                     )
                     break
-                problem = type(error).__name__
+                problem = error.message if isinstance(error, RaytxError) else type(error).__name__
             if problem:
                 # The 1st, 2nd, 4th, 8th ... failure
                 if attempt & (attempt - 1) == 0:
@@ -225,21 +264,79 @@ class Webhooks:
                 await asyncio.sleep(RETRY.delay_ms(attempt, found.transaction) / 1_000)
         del self._waiting[found.transaction]
 
-    async def _post(self, receiver: Connections, found: TransactionSummary) -> str:
+
+class _Receiver:
+    """One URL, which several sagas may share."""
+
+    def __init__(self, url: str, signer: Signer) -> None:
+        self._connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
+        self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
+        # On the event loop's clock; infinite after a 410
+        self._paused_until_s = -math.inf
+
+    async def post(self, saga: str, identity: str, body: bytes) -> str:
         """Send once; returns what is wrong, "" if it was accepted."""
-        outcome = await self._client.lookup(transaction=found.transaction)
-        document = msgspec.structs.replace(as_document(outcome), key=found.key)
-        body = encode(
-            Event(
-                type="transaction.committed" if outcome.committed else "transaction.aborted",
-                timestamp=iso(found.decided_ms),
-                saga=found.saga,
-                data=document,
+        now_s = asyncio.get_running_loop().time
+        async with self._turns[saga]:
+            # Another answer may extend the pause
+            while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(pause_s)
+            headers = self._signer.headers(identity, int(time.time()), body)
+            headers["Content-Type"] = "application/json"
+            async with asyncio.timeout(ANSWER_S_MAX):
+                answer = await self._connections.send(headers, body)
+        if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
+            return ""
+        if answer.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
+            until_s = now_s() + answer.retry_after_ms / 1_000
+            self._paused_until_s = max(self._paused_until_s, until_s)
+        elif answer.status == HTTPStatus.GONE and self._paused_until_s < math.inf:
+            self._paused_until_s = math.inf
+            _LOGGER.error(
+                "the webhook URL of %s at %s answered 410 Gone and is disabled. Its outcomes are "
+                "kept: correct or remove the URL, and restart the server",
+                saga,
+                self._connections.origin,
             )
+        return f"status {answer.status}"
+
+
+def _catch_up(
+    log: LogReader, saga: str, after: int, head: int, room: int
+) -> tuple[list[TransactionSummary], int]:
+    """Read a saga's decisions between two sequences; also returns the last sequence read."""
+    found: list[TransactionSummary] = []
+    for count, record in enumerate(log.records_after(after)):
+        if record.sequence > head:
+            break
+        if len(found) == room or count == READ_MAX:
+            return found, record.sequence - 1
+        if (one := _decided(log, record)) is not None and one.saga == saga:
+            found.append(one)
+    return found, head
+
+
+def _decided(log: LogReader, stored: StoredRecord) -> TransactionSummary | None:
+    return log.lookup(stored.record.transaction) if isinstance(stored.record, Decided) else None
+
+
+def _id_of(outcome: Outcome) -> str:
+    """The `webhook-id`, by which receivers drop duplicates.
+
+    A failover that loses a decision can give a transaction a second outcome, which is no duplicate.
+    """
+    if outcome.committed:
+        return outcome.transaction
+    reason = hashlib.blake2b(outcome.code.encode(), digest_size=4).hexdigest()
+    return f"{outcome.transaction}-aborted-{reason}"
+
+
+def _body(found: TransactionSummary, outcome: Outcome) -> bytes:
+    return encode(
+        Event(
+            type="transaction.committed" if outcome.committed else "transaction.aborted",
+            timestamp=iso(found.decided_ms),
+            saga=found.saga,
+            data=msgspec.structs.replace(as_document(outcome), key=found.key),
         )
-        headers = self._signer.headers(found.transaction, int(time.time()), body)
-        headers["content-type"] = "application/json"
-        async with asyncio.timeout(ANSWER_S_MAX):
-            answer = await receiver.send(headers, body)
-        accepted = HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES
-        return "" if accepted else f"status {answer.status}"
+    )

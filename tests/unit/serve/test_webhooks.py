@@ -75,12 +75,17 @@ class Receiver:
 
     def __init__(self):
         self.got, self.statuses = [], []
+        self.headers = {"Location": "/elsewhere"}
+        # Requests to /outcomes/slow wait for it
+        self.released = asyncio.Event()
 
     async def answer(self, request):
         body = await request.read()
+        if request.path.endswith("/slow"):
+            await self.released.wait()
         self.got.append((request.path, dict(request.headers), body))
         status = self.statuses.pop(0) if self.statuses else 204
-        return web.Response(status=status, headers={"Location": "/elsewhere"})
+        return web.Response(status=status, headers=self.headers)
 
     def transactions(self):
         return [json.loads(body)["data"]["transaction"] for _, _, body in self.got]
@@ -109,12 +114,21 @@ async def receiver():
     await site.start()
     found.url = f"http://127.0.0.1:{runner.addresses[0][1]}/outcomes"
     yield found
+    found.released.set()
     await runner.cleanup()
 
 
 class Client(FakeClient):
+    """Every transaction has committed, unless `outcomes` has another outcome, or None for none."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.outcomes = {}
+
     def lookup(self, *, transaction):
-        self.answer = Outcome(transaction, "", OutcomeKind.COMMITTED)
+        self.answer = self.outcomes.get(
+            transaction, Outcome(transaction, "", OutcomeKind.COMMITTED)
+        )
         return super().lookup(transaction=transaction)
 
 
@@ -244,6 +258,8 @@ async def test_what_the_log_has_forgotten_is_given_up(log, receiver):
     [
         ({"*": "ftp://shop.example"}, SECRET, ErrorCode.CONFIG),
         ({"*": "shop.example/outcomes"}, SECRET, ErrorCode.CONFIG),
+        ({"*": "https://ann:pass/word@shop.example"}, SECRET, ErrorCode.CONFIG),
+        ({"*": "https://["}, SECRET, ErrorCode.CONFIG),
         ({"*": "https://shop.example"}, "", ErrorCode.CONFIG),
         ({"nothing": "https://shop.example"}, SECRET, ErrorCode.UNKNOWN_SAGA),
     ],
@@ -252,3 +268,114 @@ def test_what_cannot_be_used_is_refused(directory, urls, secret, code):
     with pytest.raises(DefiniteError) as refused:
         Webhooks(FakeClient(directory), urls, secret)
     assert refused.value.code == code
+
+
+async def until(reached):
+    async with asyncio.timeout(10):
+        while not reached():
+            await asyncio.sleep(0.002)
+
+
+def note(log):
+    return log.directory.read_note("webhooks.json") or {}
+
+
+def waiting_after(log, decisions):
+    """The undelivered outcomes in the note, once so many decisions have been read."""
+    found = note(log)
+    return found["waiting"] if found["sequence"] == 2 * decisions else None
+
+
+def ids(*numbers):
+    return [transaction_id(number) for number in numbers]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_receiver_that_hangs_delays_no_other_saga(log, receiver, monkeypatch, restarts):
+    for name, limit in (("WAITING_MAX", 4), ("SENDING_MAX", 2), ("READ_MAX", 7)):
+        monkeypatch.setattr(module, name, limit)
+    urls = {"open_books": f"{receiver.url}/slow", "*": receiver.url}
+    async with sender(log, urls):
+        await until(lambda: note(log))
+        for first in (1, 11):
+            log.decide(*range(first, first + 9))
+            log.decide(first + 9, saga="place_order")
+        await receiver.wait_for(2)
+        await until(lambda: waiting_after(log, 20) == ids(1, 2, 3, 4))
+        assert sorted(receiver.transactions()) == ids(10, 20)
+        if not restarts:
+            receiver.released.set()
+            await until(lambda: not note(log)["waiting"] and not note(log)["behind"])
+    async with sender(log, {"*": receiver.url}):
+        await receiver.wait_for(20)
+        await until(lambda: not note(log)["waiting"] and not note(log)["behind"])
+    assert sorted(receiver.transactions()) == ids(*range(1, 21))
+
+
+async def test_outcomes_that_wait_for_a_service_delay_no_others(log, receiver, monkeypatch):
+    monkeypatch.setattr(module, "WAITING_MAX", 4)
+    monkeypatch.setattr(module, "SENDING_MAX", 1)
+    client = Client(log.directory)
+    client.outcomes = dict.fromkeys(ids(1, 2, *range(4, 10)))
+    async with Webhooks(client, {"*": receiver.url}, SECRET):
+        await until(lambda: note(log))
+        log.decide(*range(1, 10))
+        log.decide(10, saga="place_order")
+        await receiver.wait_for(2)
+    assert sorted(receiver.transactions()) == ids(3, 10)
+
+
+@pytest.mark.parametrize("status", [429, 503])
+async def test_retry_after_pauses_all_requests_to_the_url(log, receiver, monkeypatch, status):
+    receiver.statuses, receiver.headers = [status], {"Retry-After": "300"}
+    pauses_s, sleep = [], asyncio.sleep
+
+    async def watched(pause_s):
+        if pause_s > 1:
+            pauses_s.append(pause_s)
+        await sleep(pause_s)
+
+    monkeypatch.setattr(asyncio, "sleep", watched)
+    async with sender(log, {"*": receiver.url}):
+        await until(lambda: note(log))
+        log.decide(1)
+        await until(lambda: pauses_s)
+        log.decide(2)
+        await until(lambda: len(pauses_s) == 2)
+    assert receiver.transactions() == ids(1)
+    assert all(270 < pause_s <= 300 for pause_s in pauses_s)
+
+
+async def test_410_disables_a_url_and_keeps_its_outcomes(log, receiver, caplog):
+    receiver.statuses = [410]
+    gone = receiver.url.replace("//", "//ann:hunter2@")
+    async with sender(log, {"open_books": gone, "*": receiver.url}):
+        await until(lambda: note(log))
+        log.decide(1)
+        await until(lambda: "answered 410 Gone and is disabled" in caplog.text)
+        log.decide(2)
+        log.decide(3, saga="place_order")
+        await receiver.wait_for(2)
+        await until(lambda: waiting_after(log, 3) == ids(1, 2))
+    assert receiver.transactions() == ids(1, 3)
+    logins = [headers.get("Authorization") for _, headers, _ in receiver.got]
+    assert logins == ["Basic YW5uOmh1bnRlcjI=", None]
+    assert "hunter2" not in caplog.text
+    async with sender(log, {"*": receiver.url}):
+        await receiver.wait_for(4)
+    assert sorted(receiver.transactions()[2:]) == ids(1, 2)
+
+
+async def test_the_webhook_id_differs_where_the_outcome_differs(log, receiver):
+    client, transaction = Client(log.directory), transaction_id(1)
+    receiver.statuses = [500] * 10_000
+    async with Webhooks(client, {"*": receiver.url}, SECRET):
+        await until(lambda: note(log))
+        log.decide(1)
+        await receiver.wait_for(2)
+        for code in ("E_TIMEOUT", "sold out. ü"):
+            client.outcomes[transaction] = Outcome(transaction, "", OutcomeKind.ABORTED, code)
+            await receiver.wait_for(len(receiver.got) + 3)
+    sent = {(json.loads(body)["data"]["code"], one["webhook-id"]) for _, one, body in receiver.got}
+    assert len(sent) == len({identity for _, identity in sent}) == 3
+    assert ("", transaction) in sent
