@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 STATE_ENTRIES_MAX = 50_000
 PREPARED_ROWS_MAX = 50_000
 NEW_IDS_MAX = 40_000
+READ_TRANSACTIONS_MAX = 10_000
 # Keys of the state that are read at once
 KEYS_PAGE = 1_000
 # Values that are read at once: the cache keeps them until the batch has used them
@@ -96,6 +97,9 @@ class Store:
         self.tables = tables
         self._values: LruCache[str, bytes | None] = LruCache(STATE_ENTRIES_MAX)
         self._prepared: LruCache[Key, Row | None] = LruCache(PREPARED_ROWS_MAX)
+        # All stored steps of the transactions whose rows were read. Without it, each further step
+        # of a saga would read the rows of all steps before it.
+        self._steps: dict[str, set[str]] = {}
         self._guesser: KeyGuesser | None = None
         try:
             self.retention = self._stored_retention = _retention(tables)
@@ -148,10 +152,10 @@ class Store:
             if self._new.absent(transaction):
                 continue
             row = self._prepared.get(key, None)
-            if row is None:
-                missing.add(transaction)
-            else:
+            if row is not None:
                 found[key] = row
+            elif (steps := self._steps.get(transaction)) is None or key[1] in steps:
+                missing.add(transaction)
         if missing:
             self._load_missing(missing, found)
         return found
@@ -239,7 +243,12 @@ class Store:
         self.tables.commit()
         self._stored_retention = self.retention
         self._values.update(values)
-        self._new.stored({transaction for transaction, _ in rows})
+        transactions = {transaction for transaction, _ in rows}
+        self._new.stored(transactions)
+        if not self._steps.keys().isdisjoint(transactions):
+            for transaction, step in rows:
+                if transaction in self._steps:
+                    self._steps[transaction].add(step)
         held = {
             key: row for key, row in rows.items() if row.state is _PREPARED or row.state is _ASKED
         }
@@ -262,11 +271,19 @@ class Store:
         self.tables.close()
 
     def _load_missing(self, transactions: set[str], found: dict[Key, Row]) -> None:
+        steps: dict[str, set[str]] = {transaction: set() for transaction in transactions}
         for columns in self.tables.ledger_rows(sorted(transactions)):
             row = row_of(columns)
             if row is None:
                 raise self.tables.damaged(f"the ledger row of {columns[0]} {columns[1]} is damaged")
-            found[row.transaction, row.step] = row
+            key = (row.transaction, row.step)
+            found[key] = row
+            steps[row.transaction].add(row.step)
+            if row.is_open and self._prepared.peek(key, None) is None:
+                self._prepared.put(key, row)
+        if len(self._steps) >= READ_TRANSACTIONS_MAX:
+            self._steps.clear()
+        self._steps.update(steps)
 
     def _read_value(self, key: str) -> bytes | None:
         rows = self.tables.values((key,))
@@ -274,7 +291,7 @@ class Store:
 
     def _read_ahead(self, key: str, guesser: KeyGuesser) -> bytes | None:
         """Read a value together with those that the rest of the batch will probably ask for."""
-        if not isinstance(key, str) or len(key) > self.tables.key_length_max:
+        if len(key) > self.tables.key_length_max:
             return self._read_value(key)
         peek = self._values.peek
         missing = (one for one in guesser.like(key) if peek(one, _MISS) is _MISS)
