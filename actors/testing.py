@@ -1,7 +1,6 @@
 """Tests of services: drive one in memory, without Ray, database or orchestrator."""
 
 import asyncio
-from collections.abc import Iterator, MutableMapping
 from functools import partial
 from typing import Any
 
@@ -9,7 +8,7 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.query import QueryState, find_query
-from raytx.actors.runtime.state import decode_value, encode_value
+from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import decode_plain, describe, encode_plain
@@ -185,39 +184,22 @@ class ServiceBench:
             raise
 
 
-class PlainState(MutableMapping[str, Any]):
+class PlainState(OperationState):
     """A service's state as its handlers see it.
 
     A value read is a fresh copy, so that changing it without assigning it changes nothing.
     """
 
     def __init__(self) -> None:
-        self._values: dict[str, bytes] = {}
-
-    def __getitem__(self, key: str) -> Any:
-        return decode_value(self._values[key])
-
-    def __setitem__(self, key: str, value: Any) -> None:
-        if type(key) is not str:
-            raise TypeError(f"a key of the state must be text; got {key!r}")
-        self._values[key] = encode_value(key, value)
-
-    def __delitem__(self, key: str) -> None:
-        del self._values[key]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._values))
-
-    def __len__(self) -> int:
-        return len(self._values)
+        super().__init__(BatchState(lambda _key: None, tuple))
 
     def snapshot(self) -> dict[str, bytes]:
         """Return every value, encoded."""
-        return dict(self._values)
+        return {key: value for key, value in self._writes.items() if value is not None}
 
     def restore(self, values: dict[str, bytes]) -> None:
         """Go back to a snapshot."""
-        self._values = dict(values)
+        self._writes = dict(values)
 
 
 def _read_request(operation: Operation, payload: bytes) -> BaseModel:

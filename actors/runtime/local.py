@@ -29,7 +29,6 @@ from raytx.orchestrator.core.messages import (
     Status,
 )
 from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import (
     HandlerCall,
@@ -213,9 +212,8 @@ class JournalReader:
 
     def audit(self) -> ServiceAudit:
         """Run the service's own audit."""
-        state = {
-            key: decode_plain(value) for key, value, _ in sorted(self._contents.state.values())
-        }
+        values = {key: value for key, value, _ in sorted(self._contents.state.values())}
+        state = QueryState(values.get, values.keys)
         return self._audit(state, self.rows(), purged=PURGED in self._contents.meta)
 
     def close(self) -> None:

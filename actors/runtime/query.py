@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.handlers import check_query, query_names
 from raytx.actors.runtime.operation import Refused, annotations_of, besides, expect_model
-from raytx.actors.runtime.state import decode_value
+from raytx.actors.runtime.state import check_key, decode_value
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.user_code import describe_failure, is_app_error, location_of
@@ -35,6 +35,7 @@ class QueryState(MutableMapping[str, Any]):
         self._read, self._sorted_keys = read, sorted_keys
 
     def __getitem__(self, key: str) -> Any:
+        check_key(key)
         value = self._read(key)
         if value is None:
             raise KeyError(key)

@@ -20,6 +20,20 @@ _UNREAD: Final = b"\xc1"
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 
 
+def check_key(key: object) -> None:
+    """Refuse a key that is not text: a database would find "42" for 42, and a cache would not.
+
+    Raises:
+        TypeError: it is not text.
+    """
+    if not isinstance(key, str):
+        raise _not_text(key)
+
+
+def _not_text(key: object) -> TypeError:
+    return TypeError(f"a key of the state must be text; got {key!r}: write str(key)")
+
+
 def encode_value(key: str, value: Any) -> bytes:
     """Encode a value of the state.
 
@@ -101,6 +115,8 @@ class OperationState(MutableMapping[str, Any]):
     def get(self, key: str, default: Any = None) -> Any:
         """The value, or the default where the key is absent."""
         # Like `_read`, without a call: handlers use this most
+        if type(key) is not str:
+            check_key(key)
         value = self._writes.get(key, _UNREAD)
         if value is _UNREAD:
             value = self._written.get(key, _UNREAD)
@@ -109,11 +125,11 @@ class OperationState(MutableMapping[str, Any]):
         return default if value is None else _decode(value)
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self._read(key) is not None
+        return self._read(key) is not None
 
     def __setitem__(self, key: str, value: Any) -> None:
         if type(key) is not str:
-            raise TypeError(f"a key of the state must be text; got {key!r}")
+            raise _not_text(key)
         if not (key.isascii() or is_encodable(key)):
             raise ValueError(f"state[{key!r}]: the key has half of a character: remove it")
         if len(key) > self._batch.key_length_max:
@@ -148,7 +164,9 @@ class OperationState(MutableMapping[str, Any]):
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
-    def _read(self, key: str) -> bytes | None:
+    def _read(self, key: Any) -> bytes | None:
+        if type(key) is not str:
+            check_key(key)
         value = self._writes.get(key, _UNREAD)
         if value is _UNREAD:
             value = self._written.get(key, _UNREAD)

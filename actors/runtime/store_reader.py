@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from raytx.actors.runtime.ledger import RowState
+from raytx.actors.runtime.state import check_key
 from raytx.actors.runtime.store import row_of, value_crc
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, StepState
@@ -158,6 +159,7 @@ class SnapshotState(Mapping[str, Any]):
         self._sql = sql
 
     def __getitem__(self, key: str) -> Any:
+        check_key(key)
         value = self._sql.value(f"SELECT value FROM {self._sql.prefix}state WHERE key = ?", (key,))
         if value is None:
             raise KeyError(key)
