@@ -21,6 +21,7 @@ from raytx.actors.runtime.operation import (
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
+from raytx.orchestrator.runtime.app_loop import with_event_loop
 from raytx.orchestrator.runtime.participant import ServiceAudit
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import Snapshot
@@ -70,7 +71,8 @@ class Service:
     commit and rollback may get the object that prepare got.
 
     Every actor imports the app by its path, so the class must be importable. A subclass with an
-    `__init__` of its own calls `super().__init__()`.
+    `__init__` of its own calls `super().__init__()`. It may create asyncio clients there: they
+    belong to the event loop of the `async def` methods.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION where a method or an annotation is wrong, naming class
@@ -87,6 +89,10 @@ class Service:
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         operation_names(cls)
+        # A dataclass gets its `__init__` after this method has run
+        for method in ("__init__", "__post_init__"):
+            if method in vars(cls):
+                setattr(cls, method, with_event_loop()(vars(cls)[method]))
 
     def __init__(self) -> None:
         check_service_name(type(self), self.name)

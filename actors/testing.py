@@ -1,6 +1,5 @@
 """Tests of services: drive one in memory, without Ray, database or orchestrator."""
 
-import asyncio
 from functools import partial
 from typing import Any
 
@@ -13,6 +12,7 @@ from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.saga import decode_plain, describe, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app_loop import run_on_app_loop
 from raytx.orchestrator.runtime.participant import (
     NOT_IN_MEMORY,
     LedgerRow,
@@ -28,7 +28,8 @@ class ServiceBench:
     """One service with its state and ledger in memory.
 
     Requests and results are encoded and decoded as in a deployment. An `ask_x` or an `async def`
-    handler runs to its end on an event loop of its own, so not within a running one.
+    handler runs to its end on the event loop to which the service's asyncio clients are bound, so
+    not within a running one.
 
     Each operation of a transaction is prepared or performed once: the bench has none of the
     ledger's rules for repeated and late messages. To prepare an operation again, or to commit or
@@ -125,7 +126,7 @@ class ServiceBench:
         payload = encode_plain(request)
         model = _read_request(operation, payload)
         command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
-        answer = asyncio.run(operation.inquire(command, model)) if operation.asks else None
+        answer = run_on_app_loop(operation.inquire(command, model)) if operation.asks else None
         before = self.state.snapshot()
         result = self._call(partial(operation.start, command), model, answer)
         refused = isinstance(result, Refused)
@@ -166,7 +167,7 @@ class ServiceBench:
         request = operation.read_stored_request(encode_plain(row.request))
         result = operation.read_result(self._encoded_results[transaction, name])
         if operation.is_async:
-            refused: Refused | None = asyncio.run(operation.inquire(command, request, result))
+            refused: Refused | None = run_on_app_loop(operation.inquire(command, request, result))
             if refused is not None:
                 return refused
         else:

@@ -1,15 +1,17 @@
-"""Describes errors in an app's code (handlers, request builders) by the line that failed.
+"""An app's code (handlers, request builders): the context that it runs in, and its errors.
 
-The code of raytx and of libraries is left out, and so are secrets.
+An error is described by the line that failed. The code of raytx and of libraries is left out, and
+so are secrets.
 """
 
 from __future__ import annotations
 
+import decimal
 import inspect
 import sysconfig
 import traceback
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -54,6 +56,39 @@ _INSTALLED = ("/site-packages/", "/dist-packages/")
 # The end of a traceback for each failure that differs in its type or in the lines that led to it
 Tracebacks = dict[tuple[str, ...], str]
 _collected: ContextVar[Tracebacks | None] = ContextVar("collected", default=None)
+
+
+def _variable_of_decimal() -> ContextVar[decimal.Context]:
+    context = Context()
+    context.run(decimal.getcontext)
+    return next(iter(context))
+
+
+_DECIMAL = _variable_of_decimal()
+# The decimal context of the app that was loaded last, and whether a new thread gets another one
+_app_decimal: decimal.Context | None = None
+_is_customised = False
+
+
+def use_decimal_context(context: decimal.Context) -> None:
+    """Make this the decimal context of the app's code, in all threads of this process."""
+    global _app_decimal, _is_customised  # noqa: PLW0603 - read for every call of the app's code
+    _app_decimal, default = context.copy(), decimal.DefaultContext.copy()
+    _app_decimal.clear_flags()
+    # Contexts are compared by identity
+    _is_customised = repr(_app_decimal) != repr(default)
+
+
+def fresh_context() -> Context:
+    """A context for one call of the app's code, with the app's decimal context.
+
+    Variables that the call sets, and its changes to the decimal context, end with it.
+    """
+    context = copy_context()
+    # Otherwise `decimal` makes a copy of its default when it is first used, which is cheaper
+    if _is_customised or _DECIMAL in context:
+        context.run(_DECIMAL.set, (_app_decimal or context[_DECIMAL]).copy())
+    return context
 
 
 def is_app_error(error: BaseException) -> bool:

@@ -190,6 +190,7 @@ class ServiceActor(Actor):
         self._writer = process.make_writer(f"store-{spec.name}", self._failed)
         self._store: Store
         self._runner: BatchRunner
+        self._call_thread = process.make_call_thread(spec.name)
         self._async_calls: AsyncCalls
         # Made for the first query
         self._query_server: QueryServer | None = None
@@ -289,13 +290,15 @@ class ServiceActor(Actor):
             await self._async_calls.close()
             await self._writer.result(self._store.close)
         self._state, self._detail = "refused", "the service was stopped"
+        await asyncio.to_thread(self._call_thread.close)
         await asyncio.to_thread(self._writer.close)
 
     async def _open(self) -> None:
         self._process.configure_logging(
             self._spec.name, self._spec.data_dir, self._settings.log_level
         )
-        operations = self._process.load_operations(self._spec)
+        thread = self._call_thread
+        operations = await thread.run(self._load_operations)
         self._store = await self._open_store()
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
@@ -307,7 +310,6 @@ class ServiceActor(Actor):
         provider = Provider(self._spec.name, policy, self._monotonic_s)
         making = partial(self._process.make_runner, self._spec, operations, self._store, provider)
         self._runner, held = await self._writer.result(lambda: (making(), self._store.open_keys()))
-        thread = self._process.make_call_thread(self._spec.name)
         self._async_calls = AsyncCalls(
             self._spec.name,
             operations,
@@ -335,6 +337,10 @@ class ServiceActor(Actor):
         is_remote = self._store.tables.is_remote
         self._spawn(self._confirm_regularly() if is_remote else self._register_regularly())
         self._spawn(self._attend_waiting())
+
+    async def _load_operations(self) -> Mapping[str, Operation]:
+        """Import the app on the loop of its `async def` handlers, to which asyncio clients bind."""
+        return self._process.load_operations(self._spec)
 
     def _trace(self, path: str, operations: Mapping[str, Operation]) -> Mapping[str, Operation]:
         from raytx.actors.runtime.tracing import open_service_spans  # noqa: PLC0415 - OpenTelemetry is loaded only if it is used

@@ -7,14 +7,19 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raytx.actors.runtime.batch import Outcome, RefusedRequest, read_request
+from raytx.actors.runtime.batch import Outcome, RefusedRequest, call_outside
 from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed, undoes_unknown
 from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.rpc.http_connections import UnknownEffectError
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.user_code import describe_failure, is_app_error, traceback_end
+from raytx.orchestrator.user_code import (
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    traceback_end,
+)
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -90,7 +95,9 @@ class AsyncCalls:
         if command.kind is Kind.PREPARE:
             # A copy that was delayed, after a rollback that failed: its request is a new one
             self._settled_s.pop((command.transaction, command.step), None)
-        task = asyncio.get_running_loop().create_task(self._call(command, work.result))
+        task = asyncio.get_running_loop().create_task(
+            self._call(command, work.result), context=fresh_context()
+        )
         self._running.setdefault((command.transaction, command.step), set()).add(task)
         task.add_done_callback(self._ended)
 
@@ -136,9 +143,7 @@ class AsyncCalls:
         key = (command.transaction, command.step)
         operation = self._operations[command.operation]
         try:
-            request = read_request(operation, command, accepted=True)
-            returned = None if result is None else operation.read_result(result)
-            run = partial(operation.inquire, command, request, returned)
+            run = partial(call_outside, operation, command, result)
             if undoes_unknown(command, result):
                 found = await self._undo_unknown(key, operation, command, run)
             else:

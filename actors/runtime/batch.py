@@ -35,7 +35,12 @@ from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.rpc.batching import BATCH_MAX
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.user_code import describe_failure, is_app_error, traceback_end
+from raytx.orchestrator.user_code import (
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    traceback_end,
+)
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -248,7 +253,7 @@ class BatchRunner:
         if run is None:
             return reply_for(action, row, command)
         try:
-            return run(self, work, row, batch)
+            return fresh_context().run(run, self, work, row, batch)
         except _NoOperationError as error:
             return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
         except (StoreError, SupersededError):
@@ -517,6 +522,17 @@ def read_request(operation: Operation, command: Command, *, accepted: bool) -> B
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         message = f"{operation.name}: the request is not msgpack: {error}"
         raise RefusedRequest(ErrorCode.INVALID_INPUT, message) from None
+
+
+async def call_outside(operation: Operation, command: Command, result: bytes | None) -> Any:
+    """Decode the request and the prepare's result, and call `ask_x` or the `async def` handler.
+
+    Raises:
+        RefusedRequest: the request no longer fits its model.
+    """
+    request = read_request(operation, command, accepted=True)
+    returned = None if result is None else operation.read_result(result)
+    return await operation.inquire(command, request, returned)
 
 
 class _Batch:

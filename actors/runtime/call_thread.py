@@ -23,7 +23,7 @@ CLOSE_S_MAX = 2.0
 class CallThread:
     """Runs coroutines of the app; a library that blocks holds up these calls and nothing else.
 
-    The thread starts with the first call.
+    The thread starts with the first call. A call runs in a copy of its caller's context.
 
     Args:
         name: the thread's.

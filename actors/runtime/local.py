@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, read_request
+from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, call_outside
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed
@@ -44,7 +44,7 @@ from raytx.orchestrator.storage.memory.service_tables import (
     ledger_history,
 )
 from raytx.orchestrator.storage.tables import PURGED
-from raytx.orchestrator.user_code import describe_failure, is_app_error
+from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -126,13 +126,7 @@ class LocalService:
             return
         operation, result = self._operations[command.operation], self._calls.result(key)
         try:
-            found = _loop().finish(
-                operation.inquire(
-                    command,
-                    read_request(operation, command, accepted=True),
-                    None if result is None else operation.read_result(result),
-                )
-            )
+            found = fresh_context().run(_loop().finish, call_outside(operation, command, result))
         except BaseException as error:
             # Raised by the app's code: the attempt counts as a failure that may pass
             if not is_app_error(error):

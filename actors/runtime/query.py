@@ -14,7 +14,7 @@ from raytx.actors.runtime.operation import Refused, annotations_of, besides, exp
 from raytx.actors.runtime.state import check_key, decode_value
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
-from raytx.orchestrator.user_code import describe_failure, is_app_error, location_of
+from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, encoded_reader
 from raytx.orchestrator.values.redaction import redact
 
@@ -118,9 +118,10 @@ class Query:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; E_SERVICE_ERROR, with file and line, if
                 the query raised; the code of a `Refused`.
         """
-        request = self.read_request(payload)
+        context = fresh_context()
+        request = context.run(self.read_request, payload)
         try:
-            answer, encoded = self.ask(state, request)
+            answer, encoded = context.run(self.ask, state, request)
         except DefiniteError as error:
             raise DefiniteError(error.code, clipped(redact(error.message))) from None
         except BaseException as error:

@@ -5,7 +5,9 @@ An import path is `package.module:attribute`.
 
 from __future__ import annotations
 
+import decimal
 import importlib
+import sys
 import threading
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,8 +20,9 @@ from raytx.old_names import OLD_NAMES, current_name
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
+from raytx.orchestrator.runtime.app_loop import with_event_loop
 from raytx.orchestrator.runtime.participant import Participant
-from raytx.orchestrator.user_code import describe_failure, failed_in_app
+from raytx.orchestrator.user_code import describe_failure, failed_in_app, use_decimal_context
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -41,6 +44,8 @@ class App:
     sagas: Sequence[Saga]
     opening: Sequence[tuple[str, Any]] = ()
     by_service: Mapping[str, Participant] = field(init=False)
+    # Of the thread that imported the app's module
+    _decimal: decimal.Context = field(init=False, repr=False, default_factory=decimal.getcontext)
 
     def __post_init__(self) -> None:
         _check_members("services", "operations", self.services, ErrorCode.SERVICE_DEFINITION)
@@ -152,14 +157,19 @@ def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
 def load_app(path: str) -> App:
     """Import an app by `package.module:attribute`.
 
+    From now on, handlers, builders and validators run under the decimal context that its module
+    has set.
+
     Raises:
         DefiniteError: E_CONFIG, saying what could not be found.
     """
     import_deployed_first()
     module_name, _, attribute = path.partition(":")
     before, _loading.module = app_module_being_loaded(), module_name
+    is_first_import = module_name not in sys.modules
     try:
-        found = getattr(_module(module_name), attribute)
+        with with_event_loop():
+            found = getattr(_module(module_name), attribute)
     except DefiniteError:
         # The definition of a saga or a service says itself what is wrong
         raise
@@ -176,6 +186,10 @@ def load_app(path: str) -> App:
         raise DefiniteError(
             ErrorCode.CONFIG, f"app: {path!r} is a {type(found).__name__}, not an orchestrator.App"
         )
+    if is_first_import:
+        # The module may have called `setcontext` after it made the app
+        object.__setattr__(found, "_decimal", decimal.getcontext())
+    use_decimal_context(found._decimal)  # noqa: SLF001 - a class of this module
     return found
 
 

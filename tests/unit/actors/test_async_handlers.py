@@ -17,7 +17,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import HttpService
-from raytx.actors.runtime import async_calls
+from raytx.actors.runtime import batch
 from raytx.actors.runtime.async_calls import AsyncCalls
 from raytx.actors.runtime.batch import BatchRunner, Outcome, RefusedRequest, Work
 from raytx.actors.runtime.call_thread import CallsOnSameLoop, CallThread
@@ -391,9 +391,10 @@ async def test_a_request_that_cannot_be_read_is_no_answer_of_the_provider(
     def refuse(*_: object, **__: object) -> None:
         raise RefusedRequest("E_INVALID_INPUT", "the model has changed")
 
-    monkeypatch.setattr(async_calls, "read_request", refuse)
-    for number in range(1, 4):
-        assert (await office.ask(Kind.COMMIT, number=number)).message == "the model has changed"
+    with monkeypatch.context() as patch:
+        patch.setattr(batch, "read_request", refuse)
+        for number in range(1, 4):
+            assert (await office.ask(Kind.COMMIT, number=number)).message == "the model has changed"
     assert (await office.ask(Kind.PREPARE, number=9)).code == "E_UNAVAILABLE"
 
 
