@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-REFERENCE: Final = ROOT / "docs/reference/cli.md"
+REFERENCE: Final = ROOT / "docs/reference"
 PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
 _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
@@ -48,7 +48,7 @@ def transaction_table() -> str:
         (state.name, *(_name(TRANSITIONS.get((state, event))) for event in Event))
         for state in State
     ]
-    return _table(("state", *(event.value for event in Event)), rows)
+    return _table(("State", *(event.value for event in Event)), rows)
 
 
 def ledger_table() -> str:
@@ -61,7 +61,7 @@ def ledger_table() -> str:
         for row_state in (None, *RowState)
     ]
     rows.append(("absent, older than the watermark", *(EXPIRED_TABLE[kind].value for kind in Kind)))
-    return _table(("row", *(kind.name.capitalize() for kind in Kind)), rows)
+    return _table(("Row", *(kind.name.capitalize() for kind in Kind)), rows)
 
 
 def commands_table() -> str:
@@ -85,7 +85,7 @@ def commands_table() -> str:
                 " ".join(f"`{option}`" for option in options),
             )
         )
-    return _table(("command", "what it does", "options besides `--data`"), rows)
+    return _table(("Command", "Purpose", "Options"), rows)
 
 
 def fields_table(model: type[BaseModel]) -> str:
@@ -98,69 +98,53 @@ def fields_table(model: type[BaseModel]) -> str:
         )
         for name, field in model.model_fields.items()
     ]
-    return _table(("name", "default", "meaning"), rows)
+    return _table(("Name", "Default", "Meaning"), rows)
 
 
 def limits_table() -> str:
     """What is bounded, by how much, and what happens beyond it."""
     open_max = f"{Settings().open_transactions_max:,}"
     return _table(
-        ("what", "limit", ""),
+        ("Item", "Limit", "Beyond the limit"),
         [
             (
-                "transactions, rows and keys are remembered",
+                "retention (`retention_ms`)",
                 f"{Settings().retention_ms // 86_400_000} days",
-                "`retention_ms`; a key repeated later begins a new transaction",
+                "a reused key starts a new transaction",
             ),
             (
-                "deadline, default",
+                "default deadline (`deadline_ms`)",
                 f"{DEADLINE_MS_DEFAULT // 1_000} s",
-                "per saga, and per submit `deadline_ms`",
+                "the transaction aborts",
             ),
-            ("deadline, longest", f"{DEADLINE_MS_MAX // 3_600_000} h", "`E_INVALID_INPUT`"),
+            ("longest deadline", f"{DEADLINE_MS_MAX // 3_600_000} h", "`E_INVALID_INPUT`"),
             ("idempotency key", f"{KEY_BYTES_MAX} bytes of UTF-8", "`E_INVALID_KEY`"),
             ("encoded input", f"{INPUT_BYTES_MAX // 1024**2} MiB", "`E_TOO_LARGE`"),
+            ("open transactions per shard (`open_transactions_max`)", open_max, "`E_OVERLOADED`"),
+            ("pending requests per client", f"shards x {open_max}", "`E_OVERLOADED`"),
             (
-                "open transactions per shard",
-                open_max,
-                "`open_transactions_max`; then `E_OVERLOADED`",
-            ),
-            (
-                "requests of one client without an answer",
-                f"shards x {open_max}",
-                "the client answers the next one with `E_OVERLOADED`",
-            ),
-            (
-                "queries that wait for a service; queries of one client without an answer",
+                "pending queries per service; per client",
                 f"{query_server.WAITING_MAX:,}; {query_sender.WAITING_MAX:,}",
                 "`E_OVERLOADED`",
             ),
             (
-                "a query; its answer",
+                "query time; answer size",
                 f"{query_server.QUERY_S_MAX:g} s; {RESULT_BYTES_MAX // 1024**2} MiB",
                 "`E_SERVICE_ERROR`; `E_TOO_LARGE`",
             ),
+            ("pending lookups per shard", f"{WAITING_MAX:,}", "clients retry"),
             (
-                "lookups that wait in a shard for the log",
-                f"{WAITING_MAX:,}",
-                "clients send the next ones again",
-            ),
-            (
-                "connections to an actor without a greeting",
-                str(UNAUTHENTICATED_MAX),
-                f"each has {HANDSHAKE_S_MAX:g} s; the next one is ended (`connection_refused`)",
+                "unauthenticated connections per actor",
+                f"{UNAUTHENTICATED_MAX}, for {HANDSHAKE_S_MAX:g} s each",
+                "the connection is closed",
             ),
             (
                 "first frame of a connection",
                 f"{HANDSHAKE_BYTES_MAX} bytes",
-                "a longer one ends the connection",
+                "the connection is closed",
             ),
-            (
-                "later frames",
-                f"{FRAME_BYTES_MAX // 1024**2} MiB",
-                "what is longer goes through Ray",
-            ),
-            ("shards", "64", "of 256 partitions"),
+            ("later frames", f"{FRAME_BYTES_MAX // 1024**2} MiB", "sent through Ray"),
+            ("shards", "64", "`E_CONFIG`"),
         ],
     )
 
@@ -168,7 +152,7 @@ def limits_table() -> str:
 def errors_table() -> str:
     """Every code of raytx."""
     return _table(
-        ("code", "", "meaning", "raised by", "what to do"),
+        ("Code", "Kind", "Meaning", "Raised by", "What to do"),
         [
             (
                 f"`{code.value}`",
@@ -185,14 +169,14 @@ def errors_table() -> str:
 def refusals_table() -> str:
     """Every code of the example shop's services."""
     return _table(
-        ("code", "meaning"), [(f"`{code.value}`", meaning) for code, meaning in REFUSALS.items()]
+        ("Code", "Meaning"), [(f"`{code.value}`", meaning) for code, meaning in REFUSALS.items()]
     )
 
 
 def metrics_table() -> str:
     """Every metric."""
     return _table(
-        ("name", "type", "labels", "what it is"),
+        ("Name", "Type", "Labels", "Meaning"),
         [
             (f"`{metric.name}`", metric.type.value, ", ".join(metric.labels), metric.about)
             for metric in METRICS.values()
@@ -203,7 +187,7 @@ def metrics_table() -> str:
 def events_table() -> str:
     """Every event of the log lines."""
     return _table(
-        ("event", "level", "what happened"),
+        ("Event", "Level", "Meaning"),
         [
             (f"`{name}`", level, about)
             for level, events in EVENTS.items()
@@ -238,16 +222,15 @@ def failures_table() -> str:
 
 
 TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
-    REFERENCE: {
-        "commands": commands_table,
+    REFERENCE / "cli.md": {"commands": commands_table},
+    REFERENCE / "settings.md": {
         "settings": lambda: fields_table(Settings),
         "faults": lambda: fields_table(FaultSettings),
-        "limits": limits_table,
-        "errors": errors_table,
-        "refusals": refusals_table,
-        "metrics": metrics_table,
-        "events": events_table,
     },
+    REFERENCE / "limits.md": {"limits": limits_table},
+    REFERENCE / "errors.md": {"errors": errors_table},
+    REFERENCE / "example-shop.md": {"refusals": refusals_table},
+    REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
     PROTOCOL: {"transaction": transaction_table, "ledger": ledger_table},
     FAILURES: {"failures": failures_table},
 }
@@ -263,7 +246,7 @@ def with_tables(path: Path, page: str) -> str:
         marked = re.compile(_MARKED.format(name=name), re.DOTALL)
         if len(marked.findall(page)) != 1:
             raise ValueError(
-                f"{path.name}: the markers of the table {name!r} must stand there once"
+                f"{path.name}: the markers of the table {name!r} must appear exactly once"
             )
         page = marked.sub(lambda found, table=table: f"{found[1]}{table()}\n{found[2]}", page)  # type: ignore[misc]
     return page
