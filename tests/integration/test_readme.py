@@ -1,58 +1,54 @@
-"""The Python of README and guide as a user runs it, in an empty directory, with its output."""
+"""The manual's scripts as a user runs them, in an empty directory, with their output."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 from integration.shop import running
+from manual import OUTPUTS, write_examples
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGES = (ROOT / "README.md").read_text() + (ROOT / "docs/tutorial/first-saga.md").read_text()
 RUN_S_MAX = 150
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+# The server's lifespan starts the deployment, which the other two examples then share
+TRIPS = """
+import asyncio, runpy
+import httpx2
+from place import place
+from web import api
+
+async def main():
+    async with api.router.lifespan_context(api):
+        await asyncio.to_thread(runpy.run_path, "travel.py")
+        trip = {"traveller": "alan", "there": "N7", "back": "S4"}
+        async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api)) as http:
+            print((await http.put("http://localhost/trips/alan", json=trip)).json())
+        print((await asyncio.to_thread(place, api.state.client, "trip", trip, "again")).code)
+
+asyncio.run(main())
+"""
+SHOP = """
+import asyncio
+import httpx2
+from shop_server import api
+
+async def main():
+    async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api)) as http:
+        print((await http.get("http://shop.example/v1/transactions?key=order-2")).json()["code"])
+
+asyncio.run(main())
+"""
 
 
-def blocks(language: str) -> list[str]:
-    return [text for found, text in BLOCK.findall(PAGES) if found == language]
-
-
-def files() -> dict[str, str]:
-    """Return the Python blocks by the name in their first line."""
-    named = {}
-    for text in blocks("python"):
-        name = text.partition("\n")[0].removeprefix("# ")
-        if re.fullmatch(r"\w+\.py", name):
-            named[name] = text
-    return named
-
-
-def runs() -> dict[str, list[str]]:
-    """Return what each script prints, from the console blocks that begin with `$ python NAME`."""
-    shown = {}
-    for text in blocks("console"):
-        command, *output = text.splitlines()
-        if command.startswith("$ python "):
-            shown[command.removeprefix("$ python ")] = output
-    return shown
-
-
-def write_files(where: Path) -> None:
-    for name, text in files().items():
-        (where / name).write_text(text)
-
-
-def run(script: str, where: Path) -> list[str]:
+def run(where: Path, *arguments: str) -> list[str]:
     environment = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(("RAY_", "PYTHONPATH"))
     }
     ended = subprocess.run(
-        [sys.executable, script],
+        [sys.executable, *arguments],
         cwd=where,
         env=environment,
         capture_output=True,
@@ -64,22 +60,26 @@ def run(script: str, where: Path) -> list[str]:
     return ended.stdout.splitlines()
 
 
-def test_the_readme_has_both_scripts_and_says_what_they_print() -> None:
-    assert files().keys() == {"order.py", "trips.py", "travel.py", "cards.py"}
-    assert runs().keys() == {"order.py", "travel.py"}
-    assert all(runs().values())
+def test_the_manual_shows_the_output_of_its_scripts() -> None:
+    assert OUTPUTS.keys() == {"trip", "travel", "order"}
+    assert all(OUTPUTS.values())
 
 
-def test_placing_an_order_prints_what_the_readme_shows_and_again_the_same(
-    head: None, tmp_path: Path
-) -> None:
-    write_files(tmp_path)
-    assert run("order.py", tmp_path) == runs()["order.py"]
-    # On a deployment that runs already, which knows the keys
+def test_the_example_of_the_readme_prints_the_same_twice(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
+    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
+
+
+def test_the_tutorial_and_the_clients_of_its_app(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    booked = "{'booked': True, 'code': ''}"
+    assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL"]
+
+
+def test_the_shop_prints_the_same_twice_and_serves_the_outcome(head: None, tmp_path: Path) -> None:
+    write_examples(tmp_path)
     with running(tmp_path / "shop-data", "raytx.actors.shop:app"):
-        assert run("order.py", tmp_path) == runs()["order.py"]
-
-
-def test_a_service_and_saga_of_ones_own_print_what_the_readme_shows(tmp_path: Path) -> None:
-    write_files(tmp_path)
-    assert run("travel.py", tmp_path) == runs()["travel.py"]
+        assert run(tmp_path, "order.py") == OUTPUTS["order"]
+        assert run(tmp_path, "order.py") == OUTPUTS["order"]
+        assert run(tmp_path, "-c", SHOP) == ["OUT_OF_STOCK"]

@@ -73,11 +73,11 @@ def test_the_pages_name_only_codes_that_exist() -> None:
         assert set(CODE.findall(path.read_text())) - known == set(), path.name
 
 
-def test_the_contributing_page_names_every_fault_those_on_actors_first() -> None:
+def test_the_verification_page_names_every_fault_those_on_actors_first() -> None:
     section = (
-        (ROOT / "docs/contributing/index.md")
+        (ROOT / "docs/contributing/verification.md")
         .read_text()
-        .partition("| fault | what is done |")[2]
+        .partition("| Fault | Action |")[2]
         .partition("\n\n")[0]
     )
     first_cells = [row.split("|")[1] for row in section.splitlines() if row.startswith("| `")]

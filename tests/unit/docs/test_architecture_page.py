@@ -1,61 +1,25 @@
-"""docs/explanation/architecture.md lists the files that one committed order passes."""
+"""The architecture page names files, and things in them, that exist."""
 
 from __future__ import annotations
 
 import re
-import sys
-from pathlib import Path
-from types import FrameType
 
-from raytx.orchestrator.core.messages import OutcomeStatus
-from unit.shop.shop_in_process import Shop, order
+from manual import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs/explanation/architecture.md").read_text()
-SECTION = PAGE.split("\n## The way of one committed order\n")[1].split("\n## ")[0]
-PASSED = re.findall(r"^\| `([^`]+\.py)`", SECTION, re.MULTILINE)
-NAMED = set(re.findall(r"`((?:orchestrator|actors)/[^`]+\.py)`", SECTION))
-# The example app, and what only the shop in one process calls
-OTHERS = ("actors/shop/", "actors/models.py", "actors/accounting.py", "orchestrator/runtime/app.py")
 
 
-def test_the_files_exist_and_are_few() -> None:
-    assert [name for name in NAMED if not (ROOT / name).is_file()] == []
-    assert len(PASSED) == len(set(PASSED)) < 40
-    assert f"passes {len(PASSED)} files" in SECTION
+def test_the_walk_names_eight_files_and_what_they_define() -> None:
+    stops = re.findall(r"^\d\. `([^`]+\.py)`: (?:`(\w+)`)?", PAGE, re.MULTILINE)
+    assert len(dict(stops)) == 8
+    for file, name in stops:
+        assert re.search(rf"(def |class |^){name}\b", (ROOT / file).read_text(), re.MULTILINE), file
 
 
-def test_no_file_that_an_order_passes_is_missing(tmp_path: Path) -> None:
-    shop = Shop(tmp_path)
-    goods = {
-        "stock": [{"sku": "85123A", "quantity": 10}],
-        "accounts": [{"account": "c-1", "amount_minor": 5_000}],
+def test_the_layout_names_every_package_and_no_other() -> None:
+    named = set(re.findall(r"`((?:orchestrator|actors)/\w+)/`", PAGE))
+    assert named == {
+        package.parent.relative_to(ROOT).as_posix()
+        for top in ("orchestrator", "actors")
+        for package in (ROOT / top).glob("*/__init__.py")
     }
-    opened = shop.submit("goods", "open_books", goods)
-    assert opened is not None
-    assert opened.status is OutcomeStatus.COMMITTED
-    # The first one creates what is kept for each service
-    assert shop.submit("order-1", "place_order", order(1)) is not None
-    called: set[str] = set()
-
-    def note(frame: FrameType, event: str, _: object) -> None:
-        if event == "call":
-            called.add(frame.f_code.co_filename)
-
-    before = sys.getprofile()
-    sys.setprofile(note)
-    try:
-        outcome = shop.submit("order-2", "place_order", order(2))
-    finally:
-        sys.setprofile(before)
-    shop.close()
-    assert outcome is not None
-    assert outcome.status is OutcomeStatus.COMMITTED
-    files = {
-        Path(name).relative_to(ROOT).as_posix()
-        for name in called
-        if name.startswith((f"{ROOT}/orchestrator/", f"{ROOT}/actors/"))
-    }
-    # The core, the log and the services; the calls between them are function calls here
-    assert len(files) > 20
-    assert {name for name in files if not name.startswith(OTHERS)} <= NAMED

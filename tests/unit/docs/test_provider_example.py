@@ -1,16 +1,14 @@
-"""cards.py of the guide passes `raytx test`, and fails it with each usual mistake of a handler."""
+"""cards.py of the manual passes `raytx test`, and fails it with each usual mistake of a handler."""
 
-import re
 import sys
-from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
+from manual import EXAMPLES
 from raytx.loadgen.cli import cli
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs/tutorial/first-saga.md").read_text()
-(SOURCE,) = re.findall(r"^```python\n# cards\.py\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)
+SOURCE = EXAMPLES["cards"]
 VOID = "await self.provider.void(order=call.key, idempotency_key=call.request_key)"
 CAPTURE = "await self.provider.capture(result.id, idempotency_key=call.request_key)"
 MISTAKES = {

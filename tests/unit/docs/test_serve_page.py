@@ -1,19 +1,15 @@
-"""The page on the HTTP API names every route, and its examples find what they import."""
+"""The page on the HTTP API names every route."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-import pytest
-
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.serve.openapi import openapi_document
-from unit.docs.test_api_page import wrong_imports
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/serve-http.md").read_text()
-EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
 def test_every_address_stands_on_the_page() -> None:
@@ -31,9 +27,3 @@ def test_every_address_stands_on_the_page() -> None:
         for path, methods in paths.items()
         for method in methods
     }
-
-
-@pytest.mark.parametrize("source", EXAMPLES)
-def test_the_examples_find_what_they_import(source: str) -> None:
-    compile(source, "example.py", "exec")
-    assert wrong_imports(source) == []

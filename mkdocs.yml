@@ -1,0 +1,109 @@
+site_name: raytx
+site_description: Transactions across services for Ray
+site_dir: build/site
+exclude_docs: |
+  *.py
+  __pycache__/
+hooks: [docs/mkdocs_hooks.py]
+extra_css: [site.css]
+
+theme:
+  name: material
+  font: false
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy]
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate }
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - toc: { permalink: true, toc_depth: 3 }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            heading_level: 3
+            show_root_heading: true
+            show_source: false
+            show_bases: false
+            separate_signature: true
+            show_signature_annotations: true
+            merge_init_into_class: true
+            members_order: source
+            docstring_section_style: list
+            inherited_members: [done, add_done_callback]
+            # msgspec generates its constructors, so the parser cannot see their parameters
+            docstring_options: { warn_unknown_params: false, warn_missing_types: false }
+            filters:
+              - "!^_"
+              # Members that only raytx itself calls
+              - "!^(act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build|pack|flow_control)$"
+              - "!^(validate_input|encode_input|decode_input|business_key_of|opening_inputs)$"
+              - "!^(delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader)$"
+              - "!^(bound|local)(_|$)"
+
+nav:
+  - Home: index.md
+  - Tutorial:
+      - tutorial/first-saga.md
+      - tutorial/break-it.md
+  - How-to guides:
+      - Build:
+          - how-to/write-a-service.md
+          - how-to/submit.md
+          - how-to/call-a-provider.md
+          - how-to/wait-for-approval.md
+          - how-to/http-service.md
+          - how-to/sql-service.md
+          - how-to/serve-http.md
+          - how-to/test.md
+      - Operate:
+          - how-to/run.md
+          - how-to/upgrade.md
+          - how-to/back-up.md
+          - how-to/monitor.md
+          - how-to/tracing.md
+          - how-to/troubleshoot.md
+      - Scale:
+          - how-to/postgres.md
+          - how-to/failover.md
+          - how-to/cluster.md
+          - how-to/kubernetes.md
+          - how-to/load-test.md
+  - Reference:
+      - reference/python.md
+      - reference/services.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/limits.md
+      - reference/errors.md
+      - reference/telemetry.md
+      - reference/storage.md
+      - reference/load.md
+      - reference/example-shop.md
+      - reference/glossary.md
+  - Explanation:
+      - explanation/guarantees.md
+      - explanation/alternatives.md
+      - explanation/protocol.md
+      - explanation/architecture.md
+      - explanation/design.md
+      - explanation/security.md
+      - explanation/performance.md
+  - Contributing:
+      - contributing/index.md
+      - contributing/verification.md
+      - contributing/benchmarks.md

@@ -1,0 +1,31 @@
+"""The pages of the manual, their Python examples, and the output that they show for them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+TEXT = "\n".join(page.read_text() for page in PAGES)
+
+
+def blocks(language: str, text: str = TEXT) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+# By module name, from the comment in the first line
+EXAMPLES = {
+    named[1]: source for source in blocks("python") if (named := re.match(r"# (\w+)\.py\n", source))
+}
+# The lines that a script prints, by module name
+OUTPUTS = {
+    run[1]: block.splitlines()[1:]
+    for block in blocks("console")
+    if (run := re.match(r"\$ python (\w+)\.py\n", block))
+}
+
+
+def write_examples(folder: Path) -> None:
+    for name, source in EXAMPLES.items():
+        (folder / f"{name}.py").write_text(source)
