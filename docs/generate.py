@@ -150,19 +150,11 @@ def limits_table() -> str:
 
 
 def errors_table() -> str:
-    """Every code of raytx."""
-    return _table(
-        ("Code", "Kind", "Meaning", "Raised by", "What to do"),
-        [
-            (
-                f"`{code.value}`",
-                "definite" if entry.definite else "indefinite",
-                entry.meaning,
-                entry.raised_by,
-                entry.remedy,
-            )
-            for code, entry in CATALOGUE.items()
-        ],
+    """Every code of raytx, under a heading that can be linked to."""
+    return "".join(
+        f"\n## {code.value}\n\n*{'Definite' if entry.definite else 'Indefinite'} "
+        f"({entry.raised_by}).* {_sentence(entry.meaning)} {_sentence(entry.remedy)}\n"
+        for code, entry in CATALOGUE.items()
     )
 
 
@@ -185,14 +177,10 @@ def metrics_table() -> str:
 
 
 def events_table() -> str:
-    """Every event of the log lines."""
-    return _table(
-        ("Event", "Level", "Meaning"),
-        [
-            (f"`{name}`", level, about)
-            for level, events in EVENTS.items()
-            for name, about in events.items()
-        ],
+    """Every event of the log lines, by level."""
+    return "".join(
+        f"\n### {level}\n\n" + "".join(f"- `{name}`: {about}\n" for name, about in events.items())
+        for level, events in EVENTS.items()
     )
 
 
@@ -279,6 +267,10 @@ def _argument(argument: Any) -> str:
 
 def _name(state: State | RowState | None) -> str:
     return "-" if state is None else state.name
+
+
+def _sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}."
 
 
 def _table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
