@@ -38,6 +38,39 @@ class Kept(NamedTuple):
     values: Sequence[str | bytes | int]
 
 
+class Rewrites:
+    """Limits the rewriting of expired days, which copies all rows that have to stay.
+
+    A day is rewritten when half of it can go, and otherwise at most once a day.
+    """
+
+    def __init__(self) -> None:
+        # The watermark at the last rewrite by this process, by day
+        self._last_ms: dict[int, int] = {}
+
+    def is_due(
+        self,
+        connection: Connection,
+        partition: str,
+        kept: Sequence[str],
+        day: int,
+        watermark_ms: int,
+    ) -> bool:
+        """Whether to drop the day's rows now; `kept` has the transaction of each row that stays."""
+        if not kept:
+            self._last_ms.pop(day, None)
+            return True
+        is_recent = watermark_ms < self._last_ms.get(day, 0) + DAY_MS
+        if not connection.rows(
+            f"SELECT txn FROM {partition} WHERE txn <> ALL(?::text[]) "
+            "ORDER BY txn OFFSET ? LIMIT 1",
+            [array("text", kept), len(kept) - 1 if is_recent else 0],
+        ):
+            return False
+        self._last_ms[day] = watermark_ms
+        return True
+
+
 def days_of(transactions: Iterable[str]) -> set[int]:
     """The days of these ids, counted from 1970."""
     buckets = {txn[:BUCKET_DIGITS] for txn in transactions}
@@ -91,12 +124,6 @@ def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[
         )
         connection.script(f"DROP TABLE {table}{old}")
         _attach(connection, table, new, day)
-
-
-def has_others(connection: Connection, partition: str, kept: Sequence[str]) -> bool:
-    """Whether a partition has a row of another transaction than these."""
-    query = f"SELECT txn FROM {partition} WHERE txn <> ALL(?::text[]) ORDER BY txn LIMIT 1"
-    return bool(connection.rows(query, [array("text", kept)]))
 
 
 @contextmanager

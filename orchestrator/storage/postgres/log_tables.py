@@ -15,7 +15,6 @@ from raytx.orchestrator.storage.postgres.days import (
     days_of,
     drop_day,
     expired,
-    has_others,
     suffix_of,
     unless_read,
 )
@@ -97,7 +96,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         return len(changes.committed) + len(changes.aborted)
 
     def _drop(self, connection: Connection, day: int, watermark_ms: int) -> bool:
-        """Drop the expired transactions of a day; returns whether it had any."""
+        """Drop the expired transactions of a day; returns whether it did."""
         partition = "transactions" + suffix_of(connection, self._store, day)
         rows = connection.rows(
             f"{_KEPT} {partition} WHERE ended_sequence = 0 "
@@ -106,7 +105,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             [watermark_ms],
         )
         ids = [row[0] for row in rows]
-        if ids and not has_others(connection, partition, ids):
+        if not self._rewrites.is_due(connection, partition, ids, day, watermark_ms):
             return False
         others, values = (
             "txn >= ? AND txn < ? AND txn <> ALL(?::text[])",

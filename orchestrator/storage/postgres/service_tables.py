@@ -13,7 +13,6 @@ from raytx.orchestrator.storage.postgres.days import (
     days_of,
     drop_day,
     expired,
-    has_others,
     suffix_of,
     unless_read,
 )
@@ -88,11 +87,10 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         with unless_read(connection):
             for day in expired(self._days, self._watermark_ms):
                 partition = ledger + suffix_of(connection, self._store, day)
-                rows = connection.rows(f"SELECT txn FROM {partition} WHERE state IN {OPEN_STATES}")
-                rows += connection.rows_in(
-                    f"SELECT txn FROM {partition} WHERE txn IN", list(self._exempt)
-                )
-                ids = [txn for (txn,) in rows]
-                if not ids or has_others(connection, partition, ids):
+                query = f"SELECT txn, step FROM {partition} WHERE"
+                rows = connection.rows(f"{query} state IN {OPEN_STATES}")
+                rows += connection.rows_in(f"{query} txn IN", list(self._exempt))
+                ids = [txn for txn, _ in set(rows)]
+                if self._rewrites.is_due(connection, partition, ids, day, self._watermark_ms):
                     drop_day(connection, self._store, day, {ledger: Kept("txn", "text", ids)})
                     write_meta(connection, self._store, PURGED, 1)

@@ -31,7 +31,7 @@ from raytx.orchestrator.storage.postgres.connection import (
     describe,
     may_pass,
 )
-from raytx.orchestrator.storage.postgres.days import create_day
+from raytx.orchestrator.storage.postgres.days import Rewrites, create_day
 from raytx.orchestrator.storage.postgres.histories import (
     ORIGIN,
     PRESENT,
@@ -107,6 +107,7 @@ class PostgresTables(Tables, PostgresSql):
         self._turn = self._decisions = 0
         # Rows written since the newest day began, and how many they were at the last planning
         self._written = self._planned = 0
+        self._rewrites = Rewrites()
         self._changes: LogChanges | ServiceChanges | None = None
         # When the present call began, and why it failed last
         self._call_s, self._problem = 0.0, ""

@@ -1,0 +1,65 @@
+"""An expired day with many rows that stay is rewritten rarely; days follow a corrected clock."""
+
+from contextlib import closing
+
+import pytest
+
+from postgres.test_days import PostgresLog
+from raytx.actors.runtime.ledger import finished
+from raytx.actors.runtime.store import Retention, Store
+from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.core.records import Ended, Parked
+from raytx.orchestrator.storage.engines import place_at
+from unit.actors.test_store import command, held, put
+from unit.transaction_log.log_bench import DAY, NOW
+from unit.transaction_log.test_wrong_clock import Machine
+
+# Rows left after each of eight is released: the first rewrite, one a day later, then by halves
+LEFT = [7, 7, 5, 5, 5, 2, 1, 0]
+
+
+@pytest.fixture
+def place(postgres_url):
+    found = place_at(postgres_url)
+    found.create_stores(["vault"])
+    return found
+
+
+def later_ms(number):
+    return 3 * DAY + number * 60_000 + (DAY if number >= 2 else 0)
+
+
+def test_a_ledger_rewrites_a_day_when_half_of_it_can_go_or_once_a_day(place):
+    left = []
+    with closing(Store(place.open_service("vault", "run"))) as store:
+        put(store, [held(number) for number in range(8)])
+        for number in range(8):
+            row = finished(held(number), command(number, Kind.COMMIT), 9)
+            put(store, [row], retention=Retention(later_ms(number)))
+            left.append(store.tables.sql.value(f"SELECT count(*) FROM {store.tables.prefix}ledger"))
+    assert left == LEFT
+
+
+def test_so_does_the_log(place):
+    log, left = PostgresLog(place, retention_ms=1_000), []
+    log.take()
+    parked = [log.decided(f"key-{number}") for number in range(8)]
+    log.append(*(Parked(txn, "pay", "E_X", "", NOW) for txn in parked))
+    for number, txn in enumerate(parked):
+        now_ms = NOW + later_ms(number)
+        log.append(Ended(txn, now_ms), now_ms=now_ms)
+        log.append(now_ms=now_ms + 10_000)
+        log.purge(now_ms + 10_000)
+        left.append(len(log.keys()))
+    log.store.close()
+    assert left == LEFT
+
+
+@pytest.mark.parametrize(("error_ms", "days"), [(-30 * DAY, 3), (30 * DAY, 4)])
+def test_a_corrected_clock_leaves_no_days_but_those_in_its_future(place, error_ms, days):
+    machine = Machine(log := PostgresLog(place), error_ms)
+    machine.run(DAY // 2)
+    machine.set_right(restart=True)
+    found = log.store.tables.sql.value("SELECT count(*) FROM days")
+    log.store.close()
+    assert found == days
