@@ -6,6 +6,7 @@ from the log, `OperatorActions` what operators ask for.
 
 There is no clock, randomness, I/O or logging in here. `now_ms` is Unix time that never runs
 backwards within a process: the shell adds monotonic time to a wall clock that it reads once.
+Timers run on it. Ids and records are dated by the wall clock, which is `clock_step_ms` ahead of it.
 """
 
 from __future__ import annotations
@@ -88,6 +89,7 @@ class Coordinator:
 
     Attributes:
         watermark_ms: of the log; set by the shell.
+        clock_step_ms: how far the wall clock has been set since the start; set by the shell.
         drain_until_ms: nothing new is begun before this time; set by the shell.
         log_waits_for: why the log cannot reach its database, else ""; set by the shell.
     """
@@ -102,6 +104,7 @@ class Coordinator:
         flow_control: FlowControlPolicy = FLOW_CONTROL,
     ) -> None:
         self.watermark_ms = 0
+        self.clock_step_ms = 0
         self.drain_until_ms = 0
         self.log_waits_for = ""
         self._newest = admission.newest(sagas.values())
@@ -128,7 +131,6 @@ class Coordinator:
         # do not change
         self._overloads: dict[str, Overload | None] = {}
         self._counter = 0
-        self._last_ms = 0
         # By the id of the CancelledKey record that is on its way to the log
         self._cancelling: dict[str, Subscriber] = {}
         self._timers = Timers()
@@ -209,7 +211,7 @@ class Coordinator:
         else:
             identity = self._new_id(partition)
             self._cancelling[identity] = subscriber
-            effects.records.append(CancelledKey(identity, key, now_ms))
+            effects.records.append(CancelledKey(identity, key, self._protocol.wall_ms))
         return effects
 
     def lookup(self, caller: ReplyTo, key: str, transaction: str, now_ms: int) -> Effects:
@@ -349,7 +351,10 @@ class Coordinator:
     @property
     def breakers(self) -> dict[str, BreakerReport]:
         """The state of the circuit breaker of each service that was sent something."""
-        return self._protocol.flow_control.breakers()
+        return {
+            name: report._replace(since_ms=report.since_ms and report.since_ms + self.clock_step_ms)
+            for name, report in self._protocol.flow_control.breakers().items()
+        }
 
     @property
     def pauses(self) -> Pauses:
@@ -381,7 +386,7 @@ class Coordinator:
     def _start_call(self, now_ms: int) -> Effects:
         """Begin a call of the core: what its parts ask for from now on is in these effects."""
         self._protocol.effects = Effects()
-        self._protocol.now_ms = now_ms
+        self._protocol.now_ms, self._protocol.wall_ms = now_ms, now_ms + self.clock_step_ms
         return self._protocol.effects
 
     def _submit(self, caller: ReplyTo, request: SubmitRequest) -> None:
@@ -468,7 +473,7 @@ class Coordinator:
     def _new_transaction(
         self, request: SubmitRequest, saga: Saga, business_key: str, partition: int
     ) -> Transaction:
-        now_ms = self._protocol.now_ms
+        wall_ms = self._protocol.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
         begun = Begun(
             self._new_id(partition),
@@ -477,25 +482,25 @@ class Coordinator:
             saga.name,
             saga.version,
             request.input,
-            now_ms,
-            now_ms + duration_ms,
+            wall_ms,
+            wall_ms + duration_ms,
             duration_ms,
             business_key,
             request.traceparent,
         )
         txn = Transaction(begun, saga, self._open.epochs[partition])
-        txn.deadline_ms = begun.deadline_ms
+        txn.deadline_ms = self._protocol.now_ms + duration_ms
         self._open.add(txn)
         return txn
 
     def _new_id(self, partition: int) -> str:
         """A new transaction id, unique by partition, epoch and counter.
 
-        Its time never runs backwards, and is always above the watermark.
+        Its time is the wall clock's, but always above the watermark.
         """
-        self._last_ms = max(self._protocol.now_ms, self._last_ms, self.watermark_ms + 1)
+        at_ms = max(self._protocol.wall_ms, self.watermark_ms + 1)
         self._counter += 1
-        return make_id(self._last_ms, partition, self._open.epochs[partition], self._counter)
+        return make_id(at_ms, partition, self._open.epochs[partition], self._counter)
 
     def _join(self, txn: Transaction, subscriber: Subscriber) -> None:
         """Have another caller wait for a transaction's outcome, or cancel it."""

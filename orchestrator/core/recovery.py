@@ -257,7 +257,8 @@ class Recovery:
         txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)])
         # `recovered`: any prepare may have been sent. The ledgers repeat the votes they have stored
         txn.begun_durable = txn.recovered = txn.queued = True
-        txn.deadline_ms = now_ms + min(max(begun.deadline_ms - now_ms, 0), begun.duration_ms)
+        left_ms = begun.deadline_ms - self._protocol.wall_ms
+        txn.deadline_ms = now_ms + min(max(left_ms, 0), begun.duration_ms)
         if saga is None:
             txn.resolved_steps = frozenset(resolved.step for resolved in stored.resolved)
         for resolved in stored.resolved:
@@ -326,7 +327,7 @@ class Recovery:
     def _mark(self, txn: Transaction, code: ErrorCode, message: str) -> None:
         """Park the whole transaction, in the log and for operators."""
         self._protocol.effects.records.append(
-            Parked(txn.id, WHOLE_TRANSACTION, code, message, self._protocol.now_ms)
+            Parked(txn.id, WHOLE_TRANSACTION, code, message, self._protocol.wall_ms)
         )
         self._protocol.effects.log_events.append(
             LogEvent("parked", "ERROR", txn.id, code=code, message=message)
@@ -334,7 +335,7 @@ class Recovery:
 
     def _unmark(self, txn: Transaction) -> None:
         self._protocol.effects.records.append(
-            Parked(txn.id, WHOLE_TRANSACTION, "", "", self._protocol.now_ms)
+            Parked(txn.id, WHOLE_TRANSACTION, "", "", self._protocol.wall_ms)
         )
 
     def _fitting(

@@ -62,7 +62,8 @@ class TwoPhaseCommit:
     """Moves open transactions forward.
 
     The public methods come in the order of a transaction's life: `start` to `forget`, then its
-    timers. The coordinator sets `effects` and `now_ms` at the beginning of each of its calls.
+    timers. The coordinator sets `effects`, `now_ms` (for timers) and `wall_ms` (for records) at the
+    beginning of each of its calls.
 
     Args:
         timers: where due times are kept.
@@ -74,7 +75,7 @@ class TwoPhaseCommit:
         self, timers: Timers, open_transactions: OpenTransactions, policy: FlowControlPolicy
     ) -> None:
         self.effects = Effects()
-        self.now_ms = 0
+        self.now_ms = self.wall_ms = 0
         self.flow_control = FlowControl(policy, self._add_log_event)
         self.counts = Counts()
         # Services that get no prepare and no perform, since an operator paused them
@@ -142,7 +143,7 @@ class TwoPhaseCommit:
             Decided(
                 txn.id,
                 Decision.ABORT,
-                self.now_ms,
+                self.wall_ms,
                 str(code),
                 message,
                 step.service if step else "",
@@ -159,7 +160,7 @@ class TwoPhaseCommit:
             return
         # Otherwise an earlier incarnation has counted it
         if txn.deciding is not None:
-            self.counts.decide(txn.begun.saga, decided.code, self.now_ms - txn.begun.began_ms)
+            self.counts.decide(txn.begun.saga, decided.code, self.wall_ms - txn.begun.began_ms)
         txn.deciding = None
         txn.decided = decided
         txn.move(durable_event(decided.decision))
@@ -245,8 +246,8 @@ class TwoPhaseCommit:
         if not txn.ended:
             txn.ended = True
             assert txn.decided is not None
-            self.effects.records.append(Ended(txn.id, self.now_ms))
-            self.counts.end(txn.begun.saga, txn.decided.code, self.now_ms - txn.decided.at_ms)
+            self.effects.records.append(Ended(txn.id, self.wall_ms))
+            self.counts.end(txn.begun.saga, txn.decided.code, self.wall_ms - txn.decided.at_ms)
         # Resolved steps are repeated until their ledgers agree
         if txn.unsettled:
             self._open.update_slot(txn)
@@ -354,7 +355,7 @@ class TwoPhaseCommit:
         assert txn.saga is not None
         txn.votes_missing -= 1
         if not txn.votes_missing:
-            decided = Decided(txn.id, Decision.COMMIT, self.now_ms, outline=txn.saga.outline)
+            decided = Decided(txn.id, Decision.COMMIT, self.wall_ms, outline=txn.saga.outline)
             self._decide(txn, decided)
             return
         for step in txn.saga.dependents[progress.step.name]:
@@ -418,7 +419,7 @@ class TwoPhaseCommit:
             progress.result = reply.result
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
-            self.effects.records.append(Parked(txn.id, progress.step.name, "", "", self.now_ms))
+            self.effects.records.append(Parked(txn.id, progress.step.name, "", "", self.wall_ms))
         if txn.state is _COMMITTING:
             if txn.callers or txn.performs_waiting:
                 self.report_outcome(txn)
@@ -465,7 +466,7 @@ class TwoPhaseCommit:
         self.flow_control.stop_waiting(progress)
         self.effects.records.append(
             Parked(
-                txn.id, progress.step.name, str(code), message, self.now_ms, progress.step.service
+                txn.id, progress.step.name, str(code), message, self.wall_ms, progress.step.service
             )
         )
         self._log(

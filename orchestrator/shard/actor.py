@@ -488,7 +488,10 @@ class Shard(Actor):
             self._apply(self._core.drop_partitions([partition], self._now_ms()))
 
     def _now_ms(self) -> int:
-        return self._clock_base_ms + time.monotonic_ns() // 1_000_000
+        """The time for a call of the core, which also learns where the wall clock stands now."""
+        now_ms = self._clock_base_ms + time.monotonic_ns() // 1_000_000
+        self._core.clock_step_ms = time.time_ns() // 1_000_000 - now_ms
+        return now_ms
 
     def _set_timer(self) -> None:
         due_ms = self._core.next_due_ms

@@ -12,7 +12,7 @@ _PROTOCOL, _CORE = (
 )
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
 
-_DECIDE_COMMIT = "self._decide(txn, Decided(txn.id, Decision.COMMIT, self.now_ms))"
+_DECIDE_COMMIT = "self._decide(txn, Decided(txn.id, Decision.COMMIT, self.wall_ms))"
 _SECOND_DECISION = Edit(
     f"{_PROTOCOL}.decide_abort",
     "if txn.deciding is not None or txn.decided is not None:",

@@ -93,8 +93,7 @@ LOG: Final = (
             _ANY_ID,
             Edit(
                 "raytx.orchestrator.core.coordinator:Coordinator._new_id",
-                "return make_id(self._last_ms, partition, self._open.epochs[partition], "
-                "self._counter)",
+                "return make_id(at_ms, partition, self._open.epochs[partition], self._counter)",
                 "return make_id(1, partition, 1, self._counter)",
             ),
         ),

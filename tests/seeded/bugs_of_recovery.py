@@ -91,7 +91,7 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
-                "now_ms + min(max(begun.deadline_ms - now_ms, 0), begun.duration_ms)",
+                "now_ms + min(max(left_ms, 0), begun.duration_ms)",
                 "now_ms + begun.duration_ms",
             ),
         ),
