@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import socket
 import time
+from collections.abc import Mapping
+from email.message import Message
 from typing import TYPE_CHECKING, Final
 from urllib.error import URLError
 
@@ -26,6 +28,17 @@ _UNREACHABLE_NAMES: Final = frozenset(
         "urllib3.HTTPError",
     }
 )
+# Subclasses of those that concern a single request
+_REQUEST_ERROR_NAMES: Final = frozenset(
+    {
+        "httpx.LocalProtocolError",
+        "httpx.UnsupportedProtocol",
+        "httpx2.LocalProtocolError",
+        "httpx2.UnsupportedProtocol",
+        "urllib3.DecodeError",
+        "urllib3.LocationValueError",
+    }
+)
 _UNREACHABLE_ERRNOS = (
     errno.EHOSTDOWN,
     errno.EHOSTUNREACH,
@@ -33,7 +46,8 @@ _UNREACHABLE_ERRNOS = (
     errno.ENETUNREACH,
     errno.ETIMEDOUT,
 )
-_SERVER_ERRORS = range(500, 600)
+# 501 Not Implemented is about the request
+_SERVER_ERRORS: Final = frozenset(range(500, 600)) - {501}
 
 
 class Provider:
@@ -71,6 +85,9 @@ class Provider:
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
         """A call has raised."""
+        if _is_replay(error) or _is_replay(error.__cause__):
+            # A stored answer says nothing about the provider's present state, good or bad
+            return
         if is_unreachable(error):
             self._breaker.on_not_serving(transaction, message, self._now_ms())
         else:
@@ -102,9 +119,9 @@ def _is_unreachable(error: BaseException | None) -> bool:
         return _is_unreachable(error.reason)
     if isinstance(error, _UNREACHABLE) or _attribute(error, "errno") in _UNREACHABLE_ERRNOS:
         return True
-    for kind in type(error).__mro__:
-        if f"{kind.__module__.partition('.')[0]}.{kind.__name__}" in _UNREACHABLE_NAMES:
-            return True
+    names = {f"{kind.__module__.partition('.')[0]}.{kind.__name__}" for kind in type(error).__mro__}
+    if names & _UNREACHABLE_NAMES:
+        return not names & _REQUEST_ERROR_NAMES
     response = _attribute(error, "response")
     statuses = [
         _attribute(one, name)
@@ -112,6 +129,18 @@ def _is_unreachable(error: BaseException | None) -> bool:
         for name in ("status_code", "status", "code", "http_status")
     ]
     return any(type(status) is int and status in _SERVER_ERRORS for status in statuses)
+
+
+def _is_replay(error: BaseException | None) -> bool:
+    """Whether the provider has marked its answer as the one stored for an idempotency key."""
+    for one in (error, _attribute(error, "response")):
+        headers = _attribute(one, "headers")
+        if isinstance(headers, Mapping | Message) and any(
+            f"{name}: {value}".lower() == "idempotent-replayed: true"
+            for name, value in headers.items()
+        ):
+            return True
+    return False
 
 
 def _attribute(of: object, name: str) -> object:
