@@ -188,7 +188,7 @@ def _webhook() -> Json:
     return {
         "summary": "Sent to the configured URL when a transaction has its outcome",
         "description": "Signed as Standard Webhooks describes, and repeated until the answer is a "
-        "2xx; webhook-id is the transaction.",
+        "2xx. A repeat has the same webhook-id; a different outcome has another.",
         "parameters": [],
         "requestBody": {
             "required": True,
