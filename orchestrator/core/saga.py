@@ -23,7 +23,13 @@ from raytx.orchestrator.limits import (
     is_deeper,
     is_open_ended,
 )
-from raytx.orchestrator.user_code import describe_failure, is_app_error, location_of, traceback_end
+from raytx.orchestrator.user_code import (
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    location_of,
+    traceback_end,
+)
 from raytx.orchestrator.values.codec import (
     check_unchanged,
     decode_plain,
@@ -150,14 +156,15 @@ class Step:
         Raises:
             BuilderError: it raised, or did not return plain data.
         """
+        run = fresh_context().run
         try:
-            built = self.request(context)
+            built = run(self.request, context)
         except BaseException as error:
             if not is_app_error(error):
                 raise
             raise BuilderError(f"raised {describe_failure(error)}", traceback_end(error)) from error
         try:
-            return encode_plain(built)
+            return run(encode_plain, built)
         except Exception as error:
             raise BuilderError(
                 f"returned what cannot be sent: {describe_failure(error)}"
@@ -249,7 +256,7 @@ class Saga:
             DefiniteError: E_INVALID_INPUT, naming the field.
         """
         try:
-            return input_reader(self.input)(data)
+            return fresh_context().run(input_reader(self.input), data)
         except ValidationError as error:
             raise self._misfit(error) from None
 
@@ -287,7 +294,7 @@ class Saga:
         """
         try:
             model = self.validate_input(data)
-            payload = encode_plain(model)
+            payload = fresh_context().run(encode_plain, model)
         except RecursionError:
             raise self._too_deep() from None
         except (TypeError, ValueError, OverflowError) as error:
@@ -318,7 +325,8 @@ class Saga:
         if self.business_key is None:
             return ""
         try:
-            return escape_control_characters(str(self.business_key(model)))[:BUSINESS_KEY_CHARS_MAX]
+            key = fresh_context().run(self.business_key, model)
+            return escape_control_characters(str(key))[:BUSINESS_KEY_CHARS_MAX]
         except BaseException as error:
             if not is_app_error(error):
                 raise
@@ -349,7 +357,7 @@ class Saga:
         if self.open_ended and is_deeper(data):
             raise self._too_deep()
         try:
-            return stored_reader(self.input)(data)
+            return fresh_context().run(stored_reader(self.input), data)
         except ValidationError as error:
             raise self._misfit(error) from None
 
