@@ -211,10 +211,12 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "read the traceback in the service's log and fix the bug",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
-        "the transaction was open at several crashes of its shard without making progress",
+        "the app's code crashed or hung a shard or a service several times while it ran for this "
+        "transaction or query, and is no longer run for it",
         True,
-        "shard",
-        "look at the shard's log; an undecided transaction was aborted",
+        "shard, service",
+        "read the log of that process and deploy a fix; an undecided transaction was aborted, and "
+        "`raytx retry` runs a step again that a service has parked",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
         "the transaction was open at several crashes of its shard without progress, and is tried "

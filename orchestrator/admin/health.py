@@ -361,7 +361,8 @@ _REMEDIES: dict[str, str] = {
     "the step is retried automatically",
     ErrorCode.BUILDER_FAILED: "fix the saga's request builder and deploy it",
     ErrorCode.UNKNOWN_SAGA: "deploy an app that has this version of the saga",
-    ErrorCode.QUARANTINED: "its shard died repeatedly while running it: read the shard's log first",
+    ErrorCode.QUARANTINED: "its shard or service died repeatedly while running it: read that "
+    "process's log first",
     ErrorCode.SUSPECT: "its shard died while running it, so it is now tried alone: wait",
     ErrorCode.VIOLATION: "log and ledger contradict each other: stop the deployment, run "
     "`raytx audit`, and find out which database was changed",

@@ -68,6 +68,8 @@ class Command(Wire, frozen=True):
     traceparent: str = ""
     # Commit and rollback: an operator says that it was done by hand
     resolved: bool = False
+    # An operator has asked for this attempt: the service runs it even if the step is quarantined
+    retried: bool = False
 
 
 class Reply(Wire, frozen=True):

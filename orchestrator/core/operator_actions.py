@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber, ask_to_retry, reject
 from raytx.orchestrator.core.ids import is_id, partition_of
 from raytx.orchestrator.core.messages import ActKind, ActRequest, OutcomeMessage, OutcomeStatus
@@ -153,6 +155,10 @@ class OperatorActions:
                 protocol.retry_step(txn, progress, by_operator=True)
         if txn.state is State.COMMITTING:
             protocol.perform_ready(txn)
+        for commands in protocol.effects.commands.values():
+            commands[:] = [
+                replace(one, retried=True) if one.transaction == txn.id else one for one in commands
+            ]
         return sum(map(len, protocol.effects.commands.values())) - before
 
     def _resolve(self, txn: Transaction, progress: StepProgress) -> None:

@@ -20,6 +20,7 @@ EVENTS: Final = {
     },
     "ERROR": {
         "parked": "a step needs an operator",
+        "quarantined": "a step or query has crashed or hung its service repeatedly, and is refused",
         "violation": "a message that the protocol forbids in the ledger's state",
         "refused": "an actor does not serve, since its database is refused",
         "store_refused": "a database is missing, damaged or an older copy",
@@ -44,6 +45,7 @@ EVENTS: Final = {
         "resumed": "an operator has ended a pause",
         "breaker_opened": "a service does not answer: new transactions that need it are refused",
         "provider_breaker_opened": "the provider that a service calls does not answer: the same",
+        "no_quarantine": "a service cannot create the file in which it notes the running handler",
         "service_lost": "a call to a service failed",
         "in_doubt": "prepared rows have got no decision for `in_doubt_after_ms`",
         "owner_unreachable": "a service cannot ask the owner of a transaction for its decision",
