@@ -23,6 +23,7 @@ from raytx.orchestrator.core.messages import (
     QueryRequest,
 )
 from raytx.orchestrator.core.records import encode
+from raytx.orchestrator.core.saga import Context as BuilderContext
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from unit.actors.test_actor import rig_of, txn  # noqa: F401 - a fixture
@@ -210,3 +211,22 @@ def test_a_module_may_ask_for_the_loop_in_any_thread(write_app):
         assert pool.submit(load_app, path).result() is sys.modules["surrounded"].app
         with pytest.raises(RuntimeError, match="no running event loop"):
             pool.submit(asyncio.get_running_loop).result()
+
+
+def test_builders_and_validators_start_from_the_context_of_the_module(rounding):
+    path, rounded = rounding
+    saga = Context().run(load_app, path).saga("pay")
+
+    def submit_and_build():
+        payload = saga.encode_input({"amount": "2.665"})
+        given = saga.decode_input(AMOUNT)
+        request = saga.steps[0].build(BuilderContext(txn(1), given, {}))
+        return decode_plain(payload), str(given.amount), saga.business_key_of(given), request
+
+    seen = f"{rounded} nobody"
+    expected = ({"amount": rounded}, rounded, seen, encode_plain(seen))
+    with ThreadPoolExecutor(1) as pool:
+        assert [pool.submit(submit_and_build).result() for _ in range(2)] == [expected] * 2
+    with decimal.localcontext(rounding=decimal.ROUND_FLOOR, prec=2) as callers:
+        assert submit_and_build() == expected
+        assert (callers.rounding, callers.prec) == (decimal.ROUND_FLOOR, 2)
