@@ -7,6 +7,7 @@ load, and a single message waits for nothing.
 from __future__ import annotations
 
 import asyncio
+import os
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
@@ -21,6 +22,7 @@ from raytx.actors.runtime.ledger import answer, finish_first
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.outside_calls import REPORT_AFTER_MS, Report, working
 from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.quarantine import Quarantine
 from raytx.actors.runtime.query_server import (
     QueryServer,
     decode_queries,
@@ -142,6 +144,11 @@ class ServiceProcess(Process):
         """Make what runs the service's batches."""
         return BatchRunner(spec.name, operations, store, provider)
 
+    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
+        """Find out what the last process was running when it ended; None if none has crashed."""
+        marks = place_at(spec.data_dir).path / "marks" / spec.name
+        return Quarantine.open(spec.name, store, spec.run, marks)
+
     def make_call_thread(self, service: str) -> CallThread:
         """Make the thread that runs the service's calls to the outside."""
         return CallThread(f"calls-{service}")
@@ -253,7 +260,9 @@ class ServiceActor(Actor):
             return encode_answers(refuse_all(queries, *self._why_not_serving()))
         if self._query_server is None:
             found = self._process.load_queries(self._spec)
-            self._query_server = QueryServer(self._spec.name, found, self._store, self._writer)
+            self._query_server = QueryServer(
+                self._spec.name, found, self._store, self._writer, self._runner.quarantine
+            )
         return encode_answers(await self._query_server.answer(queries))
 
     async def describe(self, transaction: str) -> bytes:
@@ -302,7 +311,9 @@ class ServiceActor(Actor):
         self._store = await self._open_store()
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
-            self._faults = FaultyService(operations, faults, self._store.tables.epoch)
+            self._faults = FaultyService(
+                operations, faults, self._store.tables.epoch, self._simulate_kill
+            )
             operations = self._faults.bound
         if self._settings.tracing is not None:
             operations = self._trace(self._settings.tracing, operations)
@@ -323,6 +334,7 @@ class ServiceActor(Actor):
         )
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
         await self._register()
+        await self._open_quarantine()
         self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
         self._watchdog.watch("calls to the outside", thread.progress, lambda: thread.ident)
         self._watchdog.start()
@@ -341,6 +353,18 @@ class ServiceActor(Actor):
     async def _load_operations(self) -> Mapping[str, Operation]:
         """Import the app on the loop of its `async def` handlers, to which asyncio clients bind."""
         return self._process.load_operations(self._spec)
+
+    async def _open_quarantine(self) -> None:
+        opening = partial(self._process.open_quarantine, self._spec, self._store)
+        self._runner.quarantine = quarantine = await self._writer.result(opening)
+        if quarantine is not None:
+            await self._call_thread.run(quarantine.watch_tasks)
+
+    def _simulate_kill(self) -> None:
+        """End the process for a simulated fault, which is not that of the running handler."""
+        if self._runner.quarantine is not None:
+            self._runner.quarantine.clear_marks()
+        os._exit(1)
 
     def _trace(self, path: str, operations: Mapping[str, Operation]) -> Mapping[str, Operation]:
         from raytx.actors.runtime.tracing import open_service_spans  # noqa: PLC0415 - OpenTelemetry is loaded only if it is used

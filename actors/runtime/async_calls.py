@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raytx.actors.runtime.batch import Outcome, RefusedRequest, call_outside
 from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed, undoes_unknown
+from raytx.actors.runtime.quarantine import CALLING
 from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
@@ -95,9 +96,9 @@ class AsyncCalls:
         if command.kind is Kind.PREPARE:
             # A copy that was delayed, after a rollback that failed: its request is a new one
             self._settled_s.pop((command.transaction, command.step), None)
-        task = asyncio.get_running_loop().create_task(
-            self._call(command, work.result), context=fresh_context()
-        )
+        context = fresh_context()
+        context.run(CALLING.set, work.command)
+        task = asyncio.create_task(self._call(command, work.result), context=context)
         self._running.setdefault((command.transaction, command.step), set()).add(task)
         task.add_done_callback(self._ended)
 

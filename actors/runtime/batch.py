@@ -15,6 +15,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
+from raytx.actors.runtime.crash_marks import Lane
 from raytx.actors.runtime.ledger import (
     Action,
     Fence,
@@ -26,6 +27,7 @@ from raytx.actors.runtime.ledger import (
     reply_for,
 )
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
+from raytx.actors.runtime.quarantine import Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.orchestrator.core.ids import partitions_in
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
@@ -127,6 +129,7 @@ class BatchRunner:
     Attributes:
         fence: the highest epochs seen.
         batch_max: how many messages a batch should have at most.
+        quarantine: set by the actor if the service has crashed before.
     """
 
     batch_max = BATCH_MAX
@@ -141,6 +144,7 @@ class BatchRunner:
         self.fence = Fence(store.epochs())
         self._service, self._operations, self._store = service, operations, store
         self._provider = provider
+        self.quarantine: Quarantine | None = None
         self._state_of: Callable[[BatchState], OperationState] = OperationState
         self._outcomes: list[Outcome] = []
         # Row, request (None where a handler may have changed it) and result of prepared steps
@@ -188,6 +192,8 @@ class BatchRunner:
             self._store.rollback()
             # The replies rest on caches, which are right only while this process owns the store
             self._store.tables.confirm()
+        if self.quarantine is not None:
+            self.quarantine.note_replies(outcome.reply for outcome in outcomes)
         return outcomes
 
     def reload_epochs(self) -> None:
@@ -253,6 +259,8 @@ class BatchRunner:
         if run is None:
             return reply_for(action, row, command)
         try:
+            if self.quarantine is not None and self._runs_app_code(action, command, row):
+                run = _unless_quarantined(self.quarantine, run)
             return fresh_context().run(run, self, work, row, batch)
         except _NoOperationError as error:
             return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
@@ -271,6 +279,12 @@ class BatchRunner:
             if not is_app_error(error):
                 raise
             return self._failed(work, error)
+
+    def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
+        """False for a tombstone, and for what an operator has done by hand outside."""
+        if command.resolved and row is not None:
+            return row.state is RowState.PREPARED and not self._operation_of(row).is_async
+        return action is not Action.TOMBSTONE
 
     def _prepare(self, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
         command = work.command
@@ -588,6 +602,21 @@ _RUNS_DISK_FULL: Final[Mapping[Action, _Run]] = {
     Action.ASK_AGAIN: BatchRunner._refuse_disk_full,  # noqa: SLF001
     Action.RUN_PERFORM: BatchRunner._refuse_disk_full,  # noqa: SLF001
 }
+
+
+def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
+    """A refusal aborts an undecided transaction, and parks the step of a decided one.
+
+    It changes no row: an ASKED one stays, so that the rollback undoes what was done outside.
+    """
+
+    def guarded(runner: BatchRunner, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
+        mark = mark_of(work.command)
+        if why := quarantine.refusal(mark, retried=work.command.retried):
+            return _reply(work, Status.NO, ErrorCode.QUARANTINED, why)
+        return quarantine.run(Lane.BATCHES, mark, run, runner, work, row, batch)
+
+    return guarded
 
 
 def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from raytx.actors.runtime.crash_marks import Lane
+from raytx.actors.runtime.quarantine import Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, QueryState, find_query
 from raytx.actors.runtime.time_limit import TimeLimit
 from raytx.orchestrator.core.messages import (
@@ -60,13 +62,19 @@ class QueryServer:
         queries: its queries by name.
         store: its open store.
         writer: runs the service's batches.
+        quarantine: of a service that has crashed before.
     """
 
     def __init__(
-        self, service: str, queries: Mapping[str, Query], store: Store, writer: Writer
+        self,
+        service: str,
+        queries: Mapping[str, Query],
+        store: Store,
+        writer: Writer,
+        quarantine: Quarantine | None = None,
     ) -> None:
         self._service, self._queries = service, queries
-        self._store, self._writer = store, writer
+        self._store, self._writer, self._quarantine = store, writer, quarantine
         self._calls: deque[_Call] = deque()
         self._waiting = 0
         self._running = False
@@ -111,9 +119,7 @@ class QueryServer:
         until_s = time.perf_counter() + TURN_S
         for call in calls:
             for query in call.queries[len(call.replies) :]:
-                is_full = call.bytes >= BATCH_BYTES_MAX
-                reply = self._limit.run(partial(self._reply, query, is_full=is_full))
-                reply = reply or self._too_long(query)
+                reply = self._reply(query, is_full=call.bytes >= BATCH_BYTES_MAX)
                 call.bytes += len(reply.answer)
                 call.replies.append(reply)
                 if time.perf_counter() >= until_s:
@@ -135,6 +141,19 @@ class QueryServer:
     def _reply(self, query: QueryRequest, *, is_full: bool) -> QueryReply:
         if is_full:
             return QueryReply(query.number, code=ErrorCode.NOT_READY, message="the answer is full")
+        if self._quarantine is None:
+            return self._ask_in_time(query)
+        mark = mark_of_query(query)
+        if why := self._quarantine.refusal(mark):
+            return QueryReply(query.number, code=ErrorCode.QUARANTINED, message=why)
+        reply = self._quarantine.run(Lane.BATCHES, mark, self._ask_in_time, query)
+        self._quarantine.acquit([(mark.transaction, mark.step)])
+        return reply
+
+    def _ask_in_time(self, query: QueryRequest) -> QueryReply:
+        return self._limit.run(partial(self._ask, query)) or self._too_long(query)
+
+    def _ask(self, query: QueryRequest) -> QueryReply:
         state = QueryState(self._store.value_for_query, self._store.sorted_keys)
         try:
             found = find_query(self._queries, self._service, query.query)

@@ -15,7 +15,7 @@ import msgspec
 from raytx.actors.runtime.cache import LruCache, RecentIds
 from raytx.actors.runtime.key_guesser import KeyGuesser
 from raytx.actors.runtime.ledger import Key, Row, RowState
-from raytx.orchestrator.storage.tables import ServiceChanges, ServiceTables
+from raytx.orchestrator.storage.tables import ServiceChanges, ServiceTables, StoreFullError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -265,6 +265,23 @@ class Store:
         self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
         purged = self.tables.purge(joined.watermark_ms, joined.exempt)
         return purged or joined is not self._stored_retention
+
+    def save_meta(self, name: str, value: bytes) -> None:
+        """Store a named value in a turn of its own; it is dropped if the disk has no room at all.
+
+        Raises:
+            StoreError, SupersededError: as of `commit`.
+        """
+        for _ in range(2):
+            try:
+                self.tables.begin()
+                self.tables.write(ServiceChanges(meta=[(name, value)]))
+                self.tables.commit()
+            except StoreFullError as error:
+                self.tables.rollback()
+                if self.tables.make_room(error):
+                    continue
+            return
 
     def close(self) -> None:
         """Close the tables."""

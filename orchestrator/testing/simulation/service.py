@@ -304,6 +304,9 @@ class _Process(ServiceProcess):
     def open_store(self, spec: ParticipantSpec) -> Store:
         return Store(self._cluster.stores.open_service(spec.name))
 
+    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
+        """Have none: a simulated process never ends within a handler."""
+
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
         return _SimulatedWriter(name, failed, self._service)
 

@@ -1,0 +1,262 @@
+"""Finds the step or query whose code ends or hangs a service's process, and stops running it.
+
+After a restart, the service marks each message while the app's code handles it (`crash_marks`).
+A successor that finds a mark counts a crash against that step, in the store. With `CRASHES_MAX`
+crashes the step is quarantined: the service refuses it with E_QUARANTINED, so that its shard aborts
+the transaction or parks the step. An operator's retry lets it run again, and so does a new run of
+the deployment; one more crash then quarantines it again.
+
+A kill from outside also finds a mark at times, but hardly that of one step again and again: a mark
+is set only while the step's own code is executing, not while it awaits something or waits for its
+batch, and a final reply resets the count. A service that has not crashed has no quarantine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import threading
+from collections.abc import Coroutine
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.actors.runtime.crash_marks import CrashMarks, Lane, Mark
+from raytx.orchestrator.core.ids import began_ms_of
+from raytx.orchestrator.core.messages import Kind, Status
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.user_code import is_app_error
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable
+    from pathlib import Path
+
+    from raytx.actors.runtime.ledger import Key
+    from raytx.actors.runtime.store import Store
+    from raytx.orchestrator.core.messages import Command, QueryRequest, Reply
+
+CRASHES_MAX: Final = 3
+# The message for which a task calls outside; the tasks that it starts inherit it
+CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
+
+_META: Final = "suspects"
+# Not ERROR: a call that timed out may still block its thread
+_FINAL: Final = frozenset({Status.YES, Status.NO, Status.NOT_YET, Status.ACK})
+
+T = TypeVar("T")
+
+
+class Suspect(msgspec.Struct, frozen=True, array_like=True):
+    """A step or query whose code was running when the process ended.
+
+    Attributes:
+        mark: of the latest crash.
+        crashes: how many there were.
+        run: the deployment's run at the latest crash; "" once an operator has retried the step.
+    """
+
+    mark: Mark
+    crashes: int
+    run: str
+
+
+class Quarantine:
+    """The suspects of a service; used from the store's thread, except for `watch_tasks`.
+
+    Args:
+        service: the service's name.
+        store: keeps the suspects.
+        run: the deployment's.
+        marks: this process's.
+    """
+
+    def __init__(self, service: str, store: Store, run: str, marks: CrashMarks) -> None:
+        self._service, self._store, self._run, self._marks = service, store, run, marks
+        self._suspects = _stored_suspects(store, run)
+        # Only one suspect runs at a time, so that a crash never counts against two of them
+        self._alone = threading.Lock()
+        for mark in marks.found:
+            self._count_crash(mark)
+        if marks.found:
+            self._save()
+
+    @classmethod
+    def open(cls, service: str, store: Store, run: str, path: Path) -> Quarantine | None:
+        """Take over from the last process, whose marks are at this path; None if none crashed."""
+        if not store.tables.restarts and not _stored_suspects(store, run):
+            return None
+        try:
+            marks = CrashMarks(path, run)
+        except OSError as error:
+            log_event("no_quarantine", level="WARNING", service=service, message=str(error))
+            return None
+        return cls(service, store, run, marks)
+
+    def refusal(self, mark: Mark, *, retried: bool = False) -> str:
+        """Why a message must not run; "" if it may.
+
+        Args:
+            mark: of the message.
+            retried: whether an operator has asked for it.
+        """
+        key = (mark.transaction, mark.step)
+        suspect = self._suspects.get(key)
+        if (
+            suspect is None
+            or suspect.crashes < CRASHES_MAX
+            or (suspect.run, suspect.mark.kind) != (self._run, mark.kind)
+        ):
+            return ""
+        # After a crash the shard sends the same message again, which is no second retry
+        if retried and mark.sent > suspect.mark.sent:
+            self._suspects[key] = replace(suspect, run="")
+            return ""
+        return self._describe(suspect)
+
+    def run(self, lane: Lane, mark: Mark, code: Callable[..., T], *arguments: Any) -> T:
+        """Call the app's code with the mark set."""
+        if self._suspects and (mark.transaction, mark.step) in self._suspects:
+            with self._alone:
+                return self._run_marked(lane, mark, code, arguments)
+        return self._run_marked(lane, mark, code, arguments)
+
+    async def watch_tasks(self) -> None:
+        """From now on, set the mark whenever a task of a call to the outside runs on this loop."""
+        loop = asyncio.get_running_loop()
+        inner: Any = loop.get_task_factory()
+
+        def make_task(loop: Any, coroutine: Any, **options: Any) -> Any:
+            if (command := CALLING.get()) is not None:
+                coroutine = _MarkedCoroutine(coroutine, self, mark_of(command))
+            if inner is None:
+                return asyncio.Task(coroutine, loop=loop, **options)
+            return inner(loop, coroutine, **options)
+
+        loop.set_task_factory(make_task)
+
+    def note_replies(self, replies: Iterable[Reply | None]) -> None:
+        """Acquit the suspects that have a final reply, or whose step has ended."""
+        if not self._suspects:
+            return
+        keys = []
+        for reply in replies:
+            if reply is None or reply.status not in _FINAL or reply.code == ErrorCode.QUARANTINED:
+                continue
+            suspect = self._suspects.get(key := (reply.transaction, reply.step))
+            if suspect and (reply.status is Status.ACK or reply.kind == suspect.mark.kind):
+                keys.append(key)
+        self.acquit(keys)
+
+    def acquit(self, keys: Iterable[Key]) -> None:
+        """Forget the crashes of these steps or queries."""
+        removed = [self._suspects.pop(key, None) for key in keys]
+        if any(removed):
+            self._save()
+
+    def clear_marks(self) -> None:
+        """Blame nobody for the end of this process."""
+        for lane in Lane:
+            self._marks.clear(lane)
+
+    def _run_marked(
+        self, lane: Lane, mark: Mark, code: Callable[..., T], arguments: tuple[Any, ...]
+    ) -> T:
+        self._marks.set(lane, mark)
+        try:
+            result = code(*arguments)
+        except BaseException as error:
+            # Any other error ends the process, and so counts as a crash
+            if is_app_error(error) or (
+                lane is Lane.CALLS and isinstance(error, asyncio.CancelledError)
+            ):
+                self._marks.clear(lane)
+            raise
+        self._marks.clear(lane)
+        return result
+
+    def _count_crash(self, mark: Mark) -> None:
+        key = (mark.transaction, mark.step)
+        before = self._suspects.get(key)
+        suspect = Suspect(mark, before.crashes + 1 if before else 1, self._run)
+        self._suspects[key] = suspect
+        if suspect.crashes >= CRASHES_MAX:
+            log_event(
+                "quarantined",
+                level="ERROR",
+                service=self._service,
+                transaction=mark.transaction,
+                step=mark.step,
+                code=ErrorCode.QUARANTINED,
+                message=self._describe(suspect),
+            )
+
+    def _describe(self, suspect: Suspect) -> str:
+        mark = suspect.mark
+        what = (
+            f"the {Kind(mark.kind).name.lower()} of step {mark.step!r}"
+            if mark.transaction
+            else f"query_{mark.step.partition('/')[0]} with this request"
+        )
+        can_retry = mark.transaction and mark.kind != Kind.PREPARE
+        return (
+            f"service {self._service!r} crashed or hung {suspect.crashes} times in {what}: fix "
+            f"its code and deploy it{', or use `raytx retry`' if can_retry else ''}"
+        )
+
+    def _save(self) -> None:
+        self._store.save_meta(_META, msgspec.msgpack.encode(list(self._suspects.values())))
+
+
+def mark_of(command: Command) -> Mark:
+    """The mark of a shard's message."""
+    return Mark(command.transaction, command.step, command.kind, (command.epoch, command.attempt))
+
+
+def mark_of_query(query: QueryRequest) -> Mark:
+    """The mark of a query; the same query with another request has another one."""
+    return Mark("", f"{query.query}/{hashlib.blake2b(query.request, digest_size=8).hexdigest()}")
+
+
+class _MarkedCoroutine(Coroutine[Any, Any, Any]):
+    """Sets a mark from each resumption of a coroutine to its next `await`."""
+
+    def __init__(self, inner: Any, quarantine: Quarantine, mark: Mark) -> None:
+        self._inner, self._quarantine, self._mark = inner, quarantine, mark
+
+    def send(self, value: Any) -> Any:
+        return self._quarantine.run(Lane.CALLS, self._mark, self._inner.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._quarantine.run(Lane.CALLS, self._mark, self._inner.throw, *error)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return self._inner.__await__()  # type: ignore[no-any-return]
+
+    def __getattr__(self, name: str) -> Any:
+        # asyncio and anyio inspect the coroutine of a task
+        return getattr(self._inner, name)
+
+
+def _stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
+    """The suspects that can still come again: no query of another run, no expired transaction."""
+    stored: list[Suspect] = []
+    # Damage loses only counts, which further crashes restore
+    with suppress(msgspec.DecodeError):
+        stored = msgspec.msgpack.decode(store.tables.meta(_META, b"\x90"), type=list[Suspect])
+    retention, found = store.retention, {}
+    for suspect in stored:
+        transaction = suspect.mark.transaction
+        if (
+            began_ms_of(transaction) >= retention.watermark_ms or transaction in retention.exempt
+            if transaction
+            else suspect.run == run
+        ):
+            found[transaction, suspect.mark.step] = suspect
+    return found
