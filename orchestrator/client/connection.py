@@ -7,7 +7,7 @@ import itertools
 import threading
 import time
 import uuid
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -38,6 +38,7 @@ from raytx.orchestrator.errors import (
     ErrorCode,
     IndefiniteError,
     OverloadedError,
+    RaytxError,
     RefusedForNowError,
 )
 from raytx.orchestrator.rpc.batching import BatchingClient, Port
@@ -65,8 +66,8 @@ Request = SubmitRequest | CancelRequest | LookupRequest | ActRequest
 _OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 # The number of a request and of its answer
 _NUMBER = attrgetter("number")
-# Bound once, since it is compared for every outcome
-_RETRY = OutcomeStatus.RETRY
+# Bound once, since they are compared for every outcome
+_RETRY, _REJECTED = OutcomeStatus.RETRY, OutcomeStatus.REJECTED
 
 
 class PortFactory(Protocol):
@@ -168,6 +169,10 @@ class Connection:
         self._numbers = itertools.count(1)
         self._handles: dict[int, Handle] = {}
         self._sagas: dict[int, str] = {}
+        # Requests with a copy that has no answer: it may be executed after another one is refused
+        self._in_doubt: set[Hashable] = set()
+        # Requests that a shard has returned: it may have begun their transactions before
+        self._returned: set[int] = set()
         self._queue: list[Request] = []
         self._lock = threading.Lock()
         self._woken = False
@@ -318,9 +323,8 @@ class Connection:
         for caller in before:
             self._closing.add(task := self._loop.create_task(caller.close()))
             task.add_done_callback(self._closing.discard)
+        self._in_doubt.update(map(_NUMBER, operations))
         self._send(operations)
-        for caller in self._clients:
-            caller.inherit()
 
     def fail(self, text: str) -> None:
         """Fail all requests that wait, and all new ones, since no answer will come."""
@@ -371,6 +375,7 @@ class Connection:
             key=_NUMBER,
             settles=lambda outcome, _: outcome.status is not _RETRY,
             key_of_result=_NUMBER,
+            repeated=self._in_doubt.update,
             gather_s_max=GATHER_S_MAX,
             size=lambda request: len(request.input) if isinstance(request, SubmitRequest) else 0,
         )
@@ -415,15 +420,8 @@ class Connection:
         if admitted := self._admission.take(room, now_s):
             self._send([*admitted])
         for number in self._admission.take_ended(now_s):
-            self._sagas.pop(number, None)
-            handle = self._handles.pop(number, None)
-            if handle is not None:
-                handle.settle(
-                    None,
-                    OverloadedError(
-                        "there was no room for as long as it was to wait", FULL_RETRY_MS
-                    ),
-                )
+            text = "there was no room for as long as it was to wait"
+            self._refuse(number, OverloadedError(text, FULL_RETRY_MS))
         if self._admission_timer is not None:
             self._admission_timer.cancel()
             self._admission_timer = None
@@ -466,34 +464,61 @@ class Connection:
             if message.status is _RETRY:
                 if not self._refuse_unavailable(shard, message):
                     again.append(message.number)
-                continue
-            saga = self._sagas.pop(message.number, "")
-            if message.retry_after_ms:
-                self._note_refusal(shard, saga, message)
-                if self._waits_on(message):
-                    self._sagas[message.number] = saga
-                    continue
-            handle = self._handles.pop(message.number, None)
-            if handle is not None:
+            elif message.status is _REJECTED:
+                self._rejected(shard, message)
+            elif (handle := self._drop(message.number)) is not None:
                 handle.settle(*from_message(message, handle.key))
-            if message.number in self._admission:
-                self._admission.forget(message.number)
         if self._admission:
             self._admit()
         if again:
             self._loop.call_later(RETRY_S, self._ask_again, again)
+
+    def _rejected(self, shard: int, message: OutcomeMessage) -> None:
+        if message.retry_after_ms:
+            self._note_refusal(shard, self._sagas.get(message.number, ""), message)
+            if self._waits_on(message):
+                return
+        _, error = from_message(message, "")
+        assert error is not None
+        self._refuse(message.number, error)
+
+    def _refuse(self, number: int, error: RaytxError) -> None:
+        """Fail a request; the error is definite only if no other copy of it can succeed.
+
+        Every copy meets the same fault in the request itself, but a lack of room may have ended
+        when the next copy arrives.
+        """
+        is_temporary = isinstance(error, RefusedForNowError) or error.code == ErrorCode.DISK_FULL
+        if is_temporary and number in self._in_doubt:
+            error = IndefiniteError(
+                ErrorCode.UNREACHABLE,
+                f"the request was sent again after a lost connection, and one copy was refused "
+                f"({error}); the other one may still be executed: ask again with the same key",
+            )
+        if (handle := self._drop(number)) is not None:
+            handle.settle(None, error)
+
+    def _drop(self, number: int) -> Handle | None:
+        """Forget a request; returns its handle, unless it was abandoned or has failed."""
+        self._sagas.pop(number, None)
+        self._in_doubt.discard(number)
+        self._returned.discard(number)
+        self._admission.forget(number)
+        return self._handles.pop(number, None)
 
     def _refuse_unavailable(self, shard: int, message: OutcomeMessage) -> bool:
         """Refuse a submit that a shard without its database has returned; returns whether it did.
 
         One that was sent before may have begun a transaction then, so it waits for its outcome.
         """
-        if message.code != ErrorCode.UNAVAILABLE:
+        number = message.number
+        was_sent_before = number in self._in_doubt or number in self._returned
+        if message.code != ErrorCode.UNAVAILABLE or was_sent_before:
+            if number in self._handles:
+                self._returned.add(number)
             return False
-        if not self._clients[shard].was_sent_once(message.number):
-            return False
-        self._clients[shard].forget(message.number)
-        self._deliver(shard, [msgspec.structs.replace(message, status=OutcomeStatus.REJECTED)])
+        self._clients[shard].forget(number)
+        self._rejected(shard, msgspec.structs.replace(message, status=_REJECTED))
         return True
 
     def _waits_on(self, message: OutcomeMessage) -> bool:
@@ -513,8 +538,7 @@ class Connection:
             self._down_until_s[shard, saga] = (until_s, message.message)
 
     def _forget(self, number: int) -> None:
-        self._sagas.pop(number, None)
-        self._admission.forget(number)
+        self._drop(number)
         for caller in self._clients:
             caller.forget(number)
         if self._admission:

@@ -68,6 +68,8 @@ class BatchingClient(Generic[Op, Result]):
         settles: whether a result ends the operation that is outstanding under its key.
         key_of_result: the key that a result belongs to.
         lost: called once per outage when the server does not answer.
+        repeated: receives the keys of operations that leave again although an earlier copy has no
+            answer, so that the server may execute both.
         gather_s_max: longest time that operations gather behind a call that carries others,
             seconds.
         deferrable: whether nobody waits for an operation, so that it may leave a little later with
@@ -88,6 +90,7 @@ class BatchingClient(Generic[Op, Result]):
         settles: Callable[[Result, Op], bool],
         key_of_result: Callable[[Result], Hashable],
         lost: Callable[[IndefiniteError], None] | None = None,
+        repeated: Callable[[Iterable[Hashable]], None] = lambda _: None,
         gather_s_max: float = GATHER_S_MAX,
         deferrable: Callable[[Op], bool] = lambda _: False,
         goes_first: Callable[[Op], bool] = lambda _: False,
@@ -97,15 +100,13 @@ class BatchingClient(Generic[Op, Result]):
         self._key = key
         self._settles = settles
         self._key_of_result = key_of_result
-        self._lost = lost
+        self._lost, self._repeated = lost, repeated
         self._outstanding: dict[Hashable, Op] = {}
         self._unsent: dict[Hashable, Op] = {}
-        # Keys of which a server may have got more than one copy
-        self._repeated: set[Hashable] = set()
         self._calls: set[asyncio.Task[None]] = set()
         self._session_id = ""
-        # Calls under way that carry operations
-        self._carrying = 0
+        # The batches of the calls under way that carry operations, by their `id`
+        self._carrying: dict[int, list[Op]] = {}
         # Moving average of how long such a call takes
         self._round_s = GATHER_S_MIN
         self._gather_s_max = gather_s_max
@@ -141,17 +142,7 @@ class BatchingClient(Generic[Op, Result]):
         """Send operations again that are outstanding and were answered with "try again"."""
         operations = [self._outstanding[key] for key in keys if key in self._outstanding]
         if operations:
-            self._repeated = self._outstanding.keys() & self._repeated
-            self._repeated.update(map(self._key, operations))
             self.send(operations)
-
-    def inherit(self) -> None:
-        """Note that another client may have sent what is outstanding."""
-        self._repeated = set(self._outstanding)
-
-    def was_sent_once(self, key: Hashable) -> bool:
-        """Whether the answer to an outstanding operation is the answer to its only copy."""
-        return key in self._outstanding and key not in self._repeated and not self._broken
 
     def forget(self, key: Hashable) -> None:
         """Drop an operation that nobody waits for any more."""
@@ -223,7 +214,8 @@ class BatchingClient(Generic[Op, Result]):
         return batch
 
     def _start(self, batch: list[Op]) -> None:
-        self._carrying += bool(batch)
+        if batch:
+            self._carrying[id(batch)] = batch
         call = asyncio.get_running_loop().create_task(self._call(batch))
         self._calls.add(call)
         call.add_done_callback(self._ended)
@@ -245,18 +237,18 @@ class BatchingClient(Generic[Op, Result]):
             await self._reconnect(error)
             return
         finally:
-            self._carrying -= bool(batch)
+            self._carrying.pop(id(batch), None)
         if batch:
             self._round_s += (loop.time() - began_s - self._round_s) / 8
         self._stop_gathering()
-        self._settle(answer)
+        self._settle(answer, batch)
 
     def _stop_gathering(self) -> None:
         if self._gathered is not None:
             self._gathered.cancel()
             self._gathered = None
 
-    def _settle(self, answer: bytes) -> None:
+    def _settle(self, answer: bytes, batch: list[Op]) -> None:
         session_id, results = self._decode(answer)
         key_of, settles, outstanding = self._key_of_result, self._settles, self._outstanding
         for result in results:
@@ -267,16 +259,23 @@ class BatchingClient(Generic[Op, Result]):
                 if self._unsent:
                     self._unsent.pop(key, None)
         if session_id and session_id != self._session_id:
-            # This server knows nothing of what was sent before
+            # This server knows only this call; calls under way will name their own session
             if self._session_id:
-                self._send_everything_again()
+                self._send_again(but=itertools.chain(batch, *self._carrying.values()))
             self._session_id = session_id
         if results:
             self._deliver(results)
 
-    def _send_everything_again(self) -> None:
-        self._unsent, self._urgent = dict(self._outstanding), True
-        self._repeated = set(self._outstanding)
+    def _send_again(self, but: Iterable[Op] = ()) -> None:
+        """Queue the outstanding operations again, in their first order."""
+        spared, unsent = set(map(id, but)), self._unsent
+        self._unsent = {
+            key: operation
+            for key, operation in self._outstanding.items()
+            if key in unsent or id(operation) not in spared
+        }
+        self._urgent = True
+        self._repeated(self._unsent.keys() - unsent.keys())
 
     async def _reconnect(self, error: IndefiniteError) -> None:
         """Probe until the server answers, then send everything outstanding again.
@@ -293,8 +292,9 @@ class BatchingClient(Generic[Op, Result]):
         while True:
             await asyncio.sleep(delay)
             delay = min(delay * 2, RECONNECT_S_MAX)
-            payload = self._encode(list(self._outstanding.values())[:1])
-            probe = asyncio.ensure_future(self._port.call(payload))
+            first = list(itertools.islice(self._outstanding.values(), 1))
+            self._repeated(map(self._key, first))
+            probe = asyncio.ensure_future(self._port.call(self._encode(first)))
             try:
                 await asyncio.wait([probe], timeout=PROBE_S)
             except asyncio.CancelledError:
@@ -304,10 +304,10 @@ class BatchingClient(Generic[Op, Result]):
             if not probe.done() or not isinstance(probe.exception(), IndefiniteError):
                 break
         self._broken = False
-        self._send_everything_again()
+        self._send_again()
         self._pump()
         try:
-            self._settle(await probe)
+            self._settle(await probe, first)
         except IndefiniteError as again:
             await self._reconnect(again)
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from raytx.orchestrator.client import connection as connection_module
 from raytx.orchestrator.client.connection import Connection
 from raytx.orchestrator.client.handle import Handle
 from raytx.orchestrator.core.effects import database_away
@@ -23,6 +25,7 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.errors import (
+    DefiniteError,
     ErrorCode,
     IndefiniteError,
     OverloadedError,
@@ -296,3 +299,95 @@ def test_a_submit_that_may_have_begun_waits_for_the_database(talk, first) -> Non
     shard = Shard(answer)
     connection = talk(shard)
     assert submit(connection, "k").outcome(5).committed
+
+
+def refused(code: str, retry_after_ms: int = 0) -> Callable[[SubmitRequest], OutcomeMessage]:
+    return lambda request: OutcomeMessage(
+        request.number, "", OutcomeStatus.REJECTED, [], code, "no", retry_after_ms=retry_after_ms
+    )
+
+
+def after_a_first_copy(
+    talk: Callable[..., Connection], fate: str, then: Callable[[SubmitRequest], OutcomeMessage]
+) -> Connection:
+    """A connection whose shard does not answer the first copy of a submit, but later ones."""
+
+    def answer(request: SubmitRequest) -> OutcomeMessage | None:
+        if len(shard.submits) > 1:
+            return then(request)
+        if fate == "broken":
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "the connection broke")
+        if fate == "moved":
+            asyncio.get_running_loop().call_soon(connection.move, 1, 10)
+            return None
+        return OutcomeMessage(request.number, "", OutcomeStatus.RETRY)
+
+    shard = Shard(answer)
+    connection = talk(shard)
+    return connection
+
+
+@pytest.mark.parametrize("fate", ["broken", "moved"])
+@pytest.mark.parametrize(
+    ("code", "retry_after_ms"),
+    [
+        ("E_OVERLOADED", 60_000),
+        ("E_PAUSED", 5_000),
+        ("E_DRAINING", 100),
+        ("E_UNAVAILABLE", 100),
+        ("E_DISK_FULL", 0),
+    ],
+)
+def test_the_refusal_of_one_of_two_copies_is_not_definite(talk, fate, code, retry_after_ms) -> None:
+    connection = after_a_first_copy(talk, fate, refused(code, retry_after_ms))
+    with pytest.raises(IndefiniteError, match=f"E_UNREACHABLE.*{code}.*same key"):
+        submit(connection, "k").outcome(10)
+
+
+def test_the_end_of_a_wait_for_room_is_not_definite_after_two_copies(talk, monkeypatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(connection_module, "time", clock)
+    connection = after_a_first_copy(talk, "moved", full())
+    handle = patient(connection, "k", 1_000)
+    while connection.refusal("k", "s") is None:
+        # Nothing signals that the refused submit is back in the queue
+        time.sleep(0.001)
+    clock.monotonic = lambda: 2.0
+    patient(connection, "wakes the queue", 1_000)
+    with pytest.raises(IndefiniteError, match=r"E_UNREACHABLE.*E_OVERLOADED"):
+        handle.outcome(10)
+
+
+@pytest.mark.parametrize("code", ["E_KEY_CONFLICT", "E_INVALID_INPUT"])
+def test_a_refusal_that_every_copy_gets_stays_definite(talk, code) -> None:
+    with pytest.raises(DefiniteError, match=code):
+        submit(after_a_first_copy(talk, "broken", refused(code)), "k").outcome(10)
+
+
+def test_a_refusal_is_definite_if_the_shard_returned_the_first_copy(talk) -> None:
+    with pytest.raises(OverloadedError):
+        submit(after_a_first_copy(talk, "returned", full()), "k").outcome(10)
+
+
+class ForgetfulShard:
+    """Answers each call with the results of the call before; a test changes its session."""
+
+    def __init__(self) -> None:
+        self.session, self.keys = "first", list[str]()
+        self._ready: list[OutcomeMessage] = []
+
+    async def call(self, payload: bytes) -> bytes:
+        submits = msgspec.msgpack.decode(payload, type=ClientBatch).submits
+        self.keys += [one.key for one in submits]
+        outcomes, self._ready = self._ready, [refused("E_PAUSED", 1)(one) for one in submits]
+        return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, outcomes, {}, self.session))
+
+
+def test_the_submit_that_opens_a_new_session_is_sent_once(talk) -> None:
+    shard = ForgetfulShard()
+    connection = talk(shard)
+    for key in ("before", "after"):
+        with pytest.raises(RefusedForNowError, match="E_PAUSED"):
+            submit(connection, key).outcome(10)
+        shard.session = "second"
+    assert shard.keys == ["before", "after"]
