@@ -24,10 +24,13 @@ from pydantic_core import (
     SchemaValidator,
     to_jsonable_python,
 )
+from pydantic_core.core_schema import no_info_before_validator_function
 
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, NESTING_MAX, clipped
 from raytx.orchestrator.values.secret_fields import Secret, encode_secret
 from raytx.orchestrator.values.value_types import (
+    INT_MAX,
+    INT_MIN,
     encode_with_types,
     is_native,
     read_extension,
@@ -58,6 +61,12 @@ _NOT_PLAIN = frozenset(
 _STRICT_IN_PLAIN_DATA = frozenset(
     {"int", "str", "bool", "float", "bytes", "model", "model-fields", "list", "dict"}
 )
+_SAME_IN_JSON = frozenset(
+    {"int", "str", "bool", "none", "list", "dict", "nullable", "default"}
+    | {"model", "model-fields", "model-field"}
+)
+_CUSTOM_JSON = frozenset({"serialization", "serialization_alias"})
+_COLLECTIONS = frozenset({"list", "tuple", "set", "frozenset", "dict"})
 # Kinds of errors that `_read` ignores
 _FLATTENED, _COMPUTED = "flattened", "computed"
 # Keys of a core schema whose values are not schemas
@@ -82,7 +91,10 @@ def encode_plain(value: Any) -> bytes:
         value = write(value)
     elif kind is dict and not _SETS.isdisjoint(map(type, value.values())):
         value = _in_order(value)
-    payload = _ENCODER.encode(value)
+    try:
+        payload = _ENCODER.encode(value)
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise _with_field(error, value) from None
     if _TIMESTAMP_TYPE in payload and _TIMESTAMP.search(payload):
         return _ENCODER.encode(_with_offsets(value))
     return payload
@@ -130,6 +142,18 @@ def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 
 
 @cache
+def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
+    """Like `input_reader`, but each list, map or model reports only its first wrong member.
+
+    pydantic otherwise keeps an error for every one, which for a large input takes a hundred times
+    its size in memory.
+    """
+    if _overrides_validate(model):
+        return input_reader(model)
+    return partial(_read, model, _validator(_failing_fast(_schema(model))).validate_python)
+
+
+@cache
 def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     """A function that reads data of `encode_plain` as this model, by field names and aliases."""
     return (
@@ -141,10 +165,13 @@ def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 
 def _plain_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     """`model_validate`, called without its Python frame if the class does not override it."""
-    own = model.model_validate.__func__ is not BaseModel.model_validate.__func__  # type: ignore[attr-defined]
-    if own or not model.__pydantic_complete__:
+    if _overrides_validate(model) or not model.__pydantic_complete__:
         return model.model_validate
     return cast("Callable[[Any], BaseModel]", model.__pydantic_validator__.validate_python)
+
+
+def _overrides_validate(model: type[BaseModel]) -> bool:
+    return model.model_validate.__func__ is not BaseModel.model_validate.__func__  # type: ignore[attr-defined]
 
 
 @cache
@@ -280,6 +307,22 @@ def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
     return ""
 
 
+@cache
+def is_plain_in_json(model: type[BaseModel]) -> bool:
+    """Whether the plain data of a model is the JSON that callers get for it.
+
+    That includes a model with `bytes` and without `ser_json_bytes`: pydantic would write them as
+    UTF-8, which fails for binary content, whereas plain data is always written as base64.
+    """
+    if _has(model, "bytes"):
+        return not any("ser_json_bytes" in cls.model_config for cls in _classes(model))
+    return all(
+        node["type"] in _SAME_IN_JSON
+        and not (node.get("computed_fields") or node.keys() & _CUSTOM_JSON)
+        for node in _nodes(_schema(model))
+    )
+
+
 def describe(error: ValidationError) -> str:
     """Describe a validation error: the fields and what is wrong with them, without the values."""
     shown = error.errors(include_url=False, include_input=False)[:ERRORS_SHOWN_MAX]
@@ -294,7 +337,7 @@ def field_name(path: Iterable[Any]) -> str:
 
 
 def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
-    """Yield a value and everything in it, depth first, each with its path.
+    """Yield a value and everything in it, depth first, each with its path; it must have no cycle.
 
     The path is one list that changes with every step: copy it to keep it.
     """
@@ -446,11 +489,57 @@ def _timeless(schema: Any) -> Any:
     """A core schema of pydantic without the rules that compare with the present."""
     if isinstance(schema, dict):
         return {
-            key: part if key in _NO_SCHEMAS else _timeless(part)
+            key: part if key in _NO_SCHEMAS and _is_node(schema) else _timeless(part)
             for key, part in schema.items()
             if key != "now_op"
         }
     return [_timeless(part) for part in schema] if isinstance(schema, list) else schema
+
+
+def _failing_fast(schema: Any, extra: str = "") -> Any:
+    """Copy a core schema for `fail_fast_reader`; `extra` is the setting of the model around it."""
+    if isinstance(schema, list):
+        return [_failing_fast(part, extra) for part in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if not _is_node(schema):
+        return {name: _failing_fast(part, extra) for name, part in schema.items()}
+    kind = schema["type"]
+    if kind == "model":
+        extra = schema["cls"].model_config.get("extra", "")
+    copy = {
+        key: part if key in _NO_SCHEMAS else _failing_fast(part, extra)
+        for key, part in schema.items()
+    }
+    if kind == "model-fields" and extra == "forbid":
+        aliases = [field.get("validation_alias") for field in schema["fields"].values()]
+        known = {name for _, name in parts_of(aliases) if isinstance(name, str)}
+        known.update(
+            schema["fields"], (one["property_name"] for one in schema.get("computed_fields", ()))
+        )
+        return no_info_before_validator_function(partial(_one_unknown, known), copy)
+    return copy | {"fail_fast": True} if kind in _COLLECTIONS else copy
+
+
+def _one_unknown(known: set[str], data: Any) -> Any:
+    """Leave out all unknown members of an object except the first."""
+    if not isinstance(data, dict) or data.keys() <= known:
+        return data
+    first = next(name for name in data if name not in known)
+    return {name: data[name] for name in data if name in known or name == first}
+
+
+def _with_field(error: OverflowError | UnicodeEncodeError, value: Any) -> Exception:
+    """Name the field of the integer or the text that msgpack has refused."""
+    for path, part in parts_of(value):
+        if len(path) > NESTING_MAX:
+            break
+        if isinstance(part, int) and not INT_MIN <= part <= INT_MAX:
+            return OverflowError(f"{field_name(path) or 'value'}: an integer must fit in 64 bits")
+        if isinstance(error, UnicodeEncodeError) and part is error.object:
+            error.reason += f", in {field_name(path) or 'value'}"
+            break
+    return error
 
 
 def _read_encoded(model: type[BaseModel], validate: Callable[..., Any], data: Any) -> BaseModel:
@@ -560,12 +649,19 @@ def _schema(model: type[BaseModel]) -> Any:
 
 def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
     """Every part of a core schema of pydantic that describes a type or a field."""
-    if isinstance(schema, dict):
+    if _is_node(schema):
         yield schema
         schema = [part for key, part in schema.items() if key not in _NO_SCHEMAS]
+    elif isinstance(schema, dict):
+        schema = list(schema.values())
     if isinstance(schema, list | tuple):
         for part in schema:
             yield from _nodes(part)
+
+
+def _is_node(schema: Any) -> bool:
+    """Whether it is a schema and not a map of fields, whose names may be those in `_NO_SCHEMAS`."""
+    return isinstance(schema, dict) and isinstance(schema.get("type"), str)
 
 
 def _aliases(alias: Any) -> set[str]:

@@ -13,13 +13,14 @@ import json
 import math
 from collections import Counter
 from decimal import Decimal
+from itertools import islice
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from pydantic_core import PydanticCustomError, ValidationError, to_jsonable_python
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.values.codec import field_name, input_reader, parts_of
+from raytx.orchestrator.values.codec import fail_fast_reader, field_name, input_reader, parts_of
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
 from raytx.orchestrator.values.secret_fields import Secret
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN
@@ -39,6 +40,8 @@ _TOKEN_CHARS = 12
 _SHOWN_CHARS = 20
 # Python's own limit for integers: converting more digits takes quadratic time
 _NUMBER_CHARS_MAX = 4_300
+# Values in a document from which its errors are not all collected
+_PARTS_LARGE = 1_000
 # How pydantic writes a secret in JSON
 _MASK = "**********"
 _COMPRESSIONS = {
@@ -102,26 +105,54 @@ def read_model(model: type[BaseModel], document: Any) -> BaseModel:
     return input_reader(model)(exact_input(model, document))
 
 
-def exact_input(model: type[BaseModel], document: Any) -> Any:
-    """Convert a parsed document to data from which `input_reader(model)` loses no digit.
+def exact_input(
+    model: type[BaseModel], document: Any, read: Callable[[Any], BaseModel] | None = None
+) -> Any:
+    """Convert a parsed document to data from which the model's reader loses no digit.
 
     A `float` field rounds, as its type says. An untyped field gets a float if that keeps the value.
 
+    Args:
+        model: that the data is for.
+        document: as the parser returned it.
+        read: the reader, if it is not `input_reader(model)`.
+
     Raises:
-        ValidationError: a number cannot be kept. Other errors may be left to the reader.
+        ValidationError: a number cannot be kept, or a large document does not fit the model. Other
+            errors may be left to the reader.
     """
-    if not any(_needs_care(part) for _, part in parts_of(document)):
+    is_large = any(islice(parts_of(document), _PARTS_LARGE, None))
+    has_numbers = has_exact_numbers(document)
+    if not is_large and not has_numbers:
         return document
+    read = read or (fail_fast_reader if is_large else input_reader)(model)
     try:
+        # A copy, since a validator may change its argument
+        value = read(_with_floats(document, lambda _: False))
         # Typed fields convert the parser's numbers, so those that remain are in untyped fields
         untyped = set()
-        for path, part in parts_of(input_reader(model)(document)):
+        for path, part in parts_of(value if has_numbers else None):
             if _needs_care(part):
                 _check_kept(model, path, part)
                 untyped.add(id(part))
-        return _with_floats(document, untyped) if untyped else document
+        return _with_floats(document, lambda part: id(part) in untyped) if untyped else document
     except RecursionError:
         raise _refusal(model, (), "it is nested too deeply") from None
+
+
+def has_exact_numbers(document: Any) -> bool:
+    """Return whether a parsed document has numbers that msgpack cannot carry as they are."""
+    return any(_needs_care(part) for _, part in parts_of(document))
+
+
+def with_shortest_numbers(data: Any) -> Any:
+    """Write 19.90 as 19.9 in the result of `exact_input`; None if it has no such number.
+
+    Earlier releases read numbers that way, so a key that they stored is bound to that input.
+    """
+    if not any(type(part) is _Spelled for _, part in parts_of(data)):
+        return None
+    return _with_floats(data, lambda part: type(part) is _Spelled)
 
 
 def json_form(value: BaseModel, *, reveal_secrets: bool = False) -> Any:
@@ -210,13 +241,13 @@ def _refusal(model: type[BaseModel], path: Any, problem: str) -> ValidationError
     )
 
 
-def _with_floats(value: Any, numbers: set[int]) -> Any:
-    """Copy a document, with plain floats for the numbers that have these ids."""
+def _with_floats(value: Any, is_chosen: Callable[[Any], bool]) -> Any:
+    """Copy a document, with plain floats for the chosen numbers."""
     if isinstance(value, dict):
-        return {name: _with_floats(member, numbers) for name, member in value.items()}
+        return {name: _with_floats(member, is_chosen) for name, member in value.items()}
     if isinstance(value, list):
-        return [_with_floats(item, numbers) for item in value]
-    return float(value) if id(value) in numbers else value
+        return [_with_floats(item, is_chosen) for item in value]
+    return float(value) if is_chosen(value) else value
 
 
 def _dumped(value: BaseModel) -> Any:
@@ -293,8 +324,8 @@ class _Text:
             codecs.getincrementaldecoder(self._encoding)(), translate=True
         )
         self._text, self._at, self.line = "", 0, 1
-        # Values that the parser accepts and JSON does not, with what is wrong.
-        self._invalid: list[tuple[Any, str]] = []
+        # The first value that the parser accepts and JSON does not, with what is wrong.
+        self._invalid: tuple[Any, str] | None = None
         self._scanner = json.JSONDecoder(
             object_pairs_hook=self._object, parse_constant=self._constant, parse_float=self._float
         )
@@ -319,7 +350,7 @@ class _Text:
     def value(self) -> Any:
         """Consume and return one value."""
         while True:
-            self._invalid.clear()
+            self._invalid = None
             try:
                 value, end = self._scanner.raw_decode(self._text, self._at)
             except json.JSONDecodeError as error:
@@ -340,7 +371,7 @@ class _Text:
                 self._read_more()
                 continue
             if self._invalid:
-                invalid, problem = self._invalid[0]
+                invalid, problem = self._invalid
                 raise _wrong(self.line, f"{_path_to(invalid, value)}{problem}")
             self._advance(end)
             return value
@@ -399,15 +430,16 @@ class _Text:
         if len(found) != len(pairs):
             counts = Counter(name for name, _ in pairs)
             twice = clipped(next(name for name in counts if counts[name] > 1), ECHO_CHARS_MAX)
-            self._invalid.append((found, f'an object has "{twice}" twice: remove one'))
+            self._note(found, f'an object has "{twice}" twice: remove one')
         return found
 
     def _constant(self, name: str) -> object:
         invalid = object()
-        self._invalid.append(
-            (invalid, f"{name} is not a JSON number: write null, or leave the member out")
-        )
+        self._note(invalid, f"{name} is not a JSON number: write null, or leave the member out")
         return invalid
+
+    def _note(self, invalid: Any, problem: str) -> None:
+        self._invalid = self._invalid or (invalid, problem)
 
     def _float(self, digits: str) -> float | Decimal:
         value = float(digits)
@@ -420,7 +452,7 @@ class _Text:
         else:
             return _number(digits, value)
         shown = clipped(digits, ECHO_CHARS_MAX)
-        self._invalid.append((value, f"{shown} is too {problem} for a number"))
+        self._note(value, f"{shown} is too {problem} for a number")
         return value
 
 

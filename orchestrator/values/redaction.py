@@ -32,7 +32,8 @@ _ASSIGNED = re.compile(
     r"(?:\[redacted\]|\"[^\"]*\"|'[^']*'|[^\s,;}\])]+)"
 )
 # A value in the text of pydantic's ValidationError
-_REPORTED = re.compile(r"input_value=.*?(?=, input_type=)", re.DOTALL)
+_REPORTED_END = ", input_type="
+_REPORTED = re.compile(rf"input_value=.*?(?={_REPORTED_END})", re.DOTALL)
 # A text without any of these matches no other pattern here
 _SUSPECT = re.compile(r"(?i)tok_|\d{4}|[=:]|bearer|basic")
 # Digits inside of a transaction id (32 lower-case hexadecimal digits) are not a card number
@@ -90,6 +91,8 @@ def _redact_text(text: str) -> str:
     text = escape_control_characters(text)
     if _SUSPECT.search(text) is None:
         return text
-    text = _REPORTED.sub(f"input_value={REDACTED}", text)
+    # Behind the last end, every `input_value=` would cause a search through the rest of the text
+    head, end, tail = text.rpartition(_REPORTED_END)
+    text = _REPORTED.sub(f"input_value={REDACTED}", head + end) + tail
     text = _BEARER.sub(rf"\1 {REDACTED}", _TOKEN.sub(REDACTED, text))
     return _CARD.sub(REDACTED, _ASSIGNED.sub(rf"\g<1>{REDACTED}", text))

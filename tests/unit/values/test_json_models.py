@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from datetime import timedelta
 from decimal import Decimal
 from typing import Annotated, Any
@@ -17,16 +18,18 @@ from pydantic import (
     SecretStr,
     ValidationError,
     create_model,
+    model_validator,
 )
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.values.codec import describe
+from raytx.orchestrator.values.codec import describe, encode_plain
 from raytx.orchestrator.values.json_documents import (
     json_form,
     read_document,
     read_model,
     redacted_form,
 )
+from raytx.orchestrator.values.redaction import redact
 
 
 def read(kind: Any, number: str, *, strict: bool = False) -> Any:
@@ -159,3 +162,90 @@ def test_secrets_are_revealed_on_request() -> None:
 
 def test_an_alias_does_not_hide_a_secret_from_redaction() -> None:
     assert redacted_form(RECEIPT) == FORM | {"pw": "[redacted]", "note": "card [redacted]"}
+
+
+def test_a_validator_that_changes_its_argument_sees_the_document_as_it_was() -> None:
+    class Renamed(BaseModel):
+        amount: Decimal
+
+        @model_validator(mode="before")
+        @classmethod
+        def rename(cls, data: Any) -> Any:
+            data["amount"] = data.pop("sum")
+            return data
+
+    assert read_model(Renamed, read_document(b'{"sum": 1.50}')) == Renamed(sum="1.5")
+
+
+def test_the_encoder_names_the_field_that_it_refuses() -> None:
+    with pytest.raises(OverflowError, match=r"lines\.1: an integer must fit in 64 bits"):
+        encode_plain({"lines": [1, 2**64]})
+    with pytest.raises(UnicodeEncodeError, match=r"in lines\.0"):
+        encode_plain({"lines": ["\ud800"]})
+
+
+class Line(BaseModel):
+    model_config = ConfigDict(extra="forbid", strict=True)
+
+    price: Decimal = Field(alias="unitPrice")
+
+
+class Basket(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+
+    metadata: dict[str, list[Line]]
+
+
+MANY = 5_000
+LONG_NAME = "n" * 10_000
+UNKNOWN = {f"k{number}": 0 for number in range(MANY)}
+
+
+@pytest.mark.parametrize(
+    ("document", "field"),
+    [
+        ({**UNKNOWN, "metadata": {}}, "k0"),
+        ({"metadata": {"a": [{**UNKNOWN, "unitPrice": 1}]}}, "metadata.a.0.k0"),
+        ({"metadata": {"a": [{}] * MANY}}, "metadata.a.0.unitPrice"),
+        ({"metadata": UNKNOWN}, "metadata.k0"),
+        ({"metadata": {LONG_NAME: [0] * MANY}}, f"metadata.{'n' * 58}... (10000 characters).0"),
+    ],
+    ids=["unknown", "unknown inside", "list", "map", "long name"],
+)
+def test_a_large_document_is_refused_at_its_first_error(document: Any, field: str) -> None:
+    with pytest.raises(ValidationError) as caught:
+        read_model(Basket, document)
+    assert caught.value.error_count() == 1
+    assert describe(caught.value).startswith(f"{field}: ")
+
+
+def test_a_large_document_that_fits_is_read_whole() -> None:
+    text = '{"metadata": {"a": [' + ", ".join(['{"unitPrice": 1.50}'] * MANY) + "]}}"
+    basket: Any = read_model(Basket, read_document(text.encode()))
+    assert [str(line.price) for line in basket.metadata["a"]] == ["1.50"] * MANY
+
+
+def test_a_repeated_member_is_found_among_very_many() -> None:
+    # Quadratic work would take minutes
+    members = "".join(f'"k{number}": 0, ' for number in range(200_000))
+    with pytest.raises(DefiniteError, match='an object has "name" twice'):
+        read_document(f'{{{members}"name": 1, "name": 2}}'.encode())
+
+
+def test_a_long_name_is_neither_repeated_nor_copied_for_each_of_its_items() -> None:
+    text = f'{{"{LONG_NAME}": [{"0, " * MANY}NaN]}}'.encode()
+    tracemalloc.start()
+    with pytest.raises(DefiniteError, match=rf"characters\)\.{MANY}: NaN") as caught:
+        read_document(text)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert len(caught.value.message) < 200
+    assert peak < 40 * len(text)
+
+
+@pytest.mark.parametrize("part", ["input_value=", "token", "a_", "basic ", "1234 ", "token='"])
+def test_redaction_gets_through_long_texts(part: str) -> None:
+    # Quadratic work would take minutes
+    text = redact(f"input_value=1234, input_type=int {part * 100_000} tok_1")
+    assert text.startswith("input_value=[redacted], input_type=int ")
+    assert text.endswith(" [redacted]")
