@@ -1,15 +1,19 @@
 """`raytx query`: ask a service for what is committed and held there."""
 
 import json
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from pydantic import ValidationError
 
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import print_result, report_errors
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.json_documents import read_document
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.codec import describe, encoded_reader
+from raytx.orchestrator.values.json_documents import exact_input, has_exact_numbers, read_document
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.query import Query
 
 
 def query(
@@ -30,12 +34,26 @@ def query(
     with report_errors(as_json=as_json):
         given = _parse(request)
         from raytx.orchestrator.client.client import Client  # noqa: PLC0415 - slow to import
+        from raytx.orchestrator.client.json_results import json_value, query_of  # noqa: PLC0415
         from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
         with Client(attach(data)) as client:
+            # The client or the service reports an unknown query
+            known = query_of(client.deployment.app, service, name)
+            if known is not None and has_exact_numbers(given):
+                given = _read_request(known, given)
             answer = client.query(service, name, given, timeout_s=timeout).answer()
-        shown = redact(answer)
+        shown = json_value([known.answer] if known else [], answer, redacted=True)
         print_result(shown, json.dumps(shown, indent=2, ensure_ascii=False), as_json=as_json)
+
+
+def _read_request(known: "Query", request: dict[str, Any]) -> Any:
+    """Read the request here, since plain data would carry its numbers as floats."""
+    read = encoded_reader(known.request)
+    try:
+        return read(exact_input(known.request, request, read))
+    except ValidationError as error:
+        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{known.name}: {describe(error)}") from None
 
 
 def _parse(text: str) -> Any:

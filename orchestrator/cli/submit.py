@@ -1,7 +1,6 @@
 """`raytx submit`: submit the transactions of a file, of any length, and print their outcomes."""
 
 import bz2
-import contextlib
 import gzip
 import lzma
 import shutil
@@ -24,7 +23,8 @@ from raytx.orchestrator.cli.submit_report import Outcomes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.json_documents import compression_of
+from raytx.orchestrator.user_code import describe_failure
+from raytx.orchestrator.values.json_documents import compression_of, with_shortest_numbers
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -82,14 +82,13 @@ def submit(
                 checked = read_submissions(
                     stream, client.deployment.app, saga, is_known=lambda _: True
                 )
-                missing = _collect(
-                    submit_all(client, islice(checked, count), timeout), count, outcomes, progress
-                )
+                found = submit_all(client, islice(checked, count), timeout)
+                missing, why = _collect(found, count, outcomes, progress)
             outcomes.print_all()
             if missing:
                 raise IndefiniteError(
                     ErrorCode.PENDING,
-                    f"interrupted, {missing} outcomes are unknown: submit the file again; "
+                    f"{why}, {missing} outcomes are unknown: submit the file again; "
                     "a transaction with a key runs only once",
                 )
             raise typer.Exit(outcomes.exit_code)
@@ -108,22 +107,26 @@ def submit_all(
     in_flight: deque[tuple[Submission, Handle | RaytxError]] = deque()
     for one in submissions:
         if len(in_flight) == IN_FLIGHT_MAX:
-            yield _outcome(*in_flight.popleft(), timeout_s)
-        try:
-            handle = client.submit(
-                one.saga, one.input, key=one.key, deadline_ms=one.deadline_ms, wait_ms=WAIT_MS
-            )
-        except RaytxError as error:
-            in_flight.append((one, error))
-        else:
-            in_flight.append((one, handle))
+            yield _outcome(client, *in_flight.popleft(), timeout_s)
+        in_flight.append((one, _submit(client, one)))
     while in_flight:
-        yield _outcome(*in_flight.popleft(), timeout_s)
+        yield _outcome(client, *in_flight.popleft(), timeout_s)
+
+
+def _submit(client: "Client", one: Submission) -> "Handle | RaytxError":
+    try:
+        return client.submit(
+            one.saga, one.input, key=one.key, deadline_ms=one.deadline_ms, wait_ms=WAIT_MS
+        )
+    except RaytxError as error:
+        return error
 
 
 def _outcome(
-    submission: Submission, handle: "Handle | RaytxError", timeout_s: float | None
+    client: "Client", submission: Submission, handle: "Handle | RaytxError", timeout_s: float | None
 ) -> dict[str, Any]:
+    from raytx.orchestrator.client.json_results import json_results  # noqa: PLC0415 - slow to import
+
     result: dict[str, Any] = {
         "line": submission.line,
         "key": submission.key,
@@ -139,13 +142,21 @@ def _outcome(
         result["key"] = handle.key
         outcome = handle.outcome(timeout_s)
     except RaytxError as error:
+        is_conflict = error.code == ErrorCode.KEY_CONFLICT
+        if is_conflict and (short := with_shortest_numbers(submission.input)):
+            submission = submission._replace(input=short)
+            return _outcome(client, submission, _submit(client, submission), timeout_s)
         status = "UNKNOWN" if isinstance(error, IndefiniteError) else "REJECTED"
         message = redact(error.message)
         return result | {"status": status, "code": str(error.code), "message": message}
+    results = None
+    if outcome.has_results:
+        app = client.deployment.app
+        results = json_results(app, submission.saga, outcome.results, redacted=True)
     return result | {
         "status": str(outcome.status),
         "transaction": outcome.transaction,
-        "results": redact(outcome.results) if outcome.has_results else None,
+        "results": results,
         "results_missing": outcome.results_missing,
         "code": outcome.code,
         "message": redact(outcome.message),
@@ -156,15 +167,20 @@ def _outcome(
 
 def _collect(
     found: Iterator[dict[str, Any]], count: int, outcomes: Outcomes, progress: Progress
-) -> int:
-    """Add all outcomes, or those that came before Ctrl-C; return how many are missing."""
-    done = 0
-    with contextlib.suppress(KeyboardInterrupt):
-        for done, outcome in enumerate(found, start=1):
+) -> tuple[int, str]:
+    """Add the outcomes up to Ctrl-C or an error; return how many are missing, and why."""
+    done, why = 0, "the file has become shorter"
+    try:
+        for outcome in found:
             outcomes.add(outcome)
+            done += 1
             if done % _PROGRESS_EVERY == 0:
                 progress("submitting", done, count)
-    return count - done
+    except KeyboardInterrupt:
+        why = "interrupted"
+    except Exception as error:  # noqa: BLE001 - submits have left, so no error is definite
+        why = f"stopped by an error ({describe_failure(error)})"
+    return count - done, why
 
 
 def _check(

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import difflib
 import unicodedata
+from contextlib import suppress
 from functools import cache
+from itertools import islice
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -12,7 +14,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.json_documents import read_documents
+from raytx.orchestrator.values.codec import field_name, input_reader
+from raytx.orchestrator.values.json_documents import exact_input, read_documents
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -45,6 +48,8 @@ class _Envelope(BaseModel):
 MEMBERS = tuple(_Envelope.model_fields)
 # Names of at least this `difflib` ratio are taken for one name and its misspelling.
 _SIMILAR = 0.8
+# How many members of an object are searched for a misspelt name.
+_COMPARED_MAX = 1_000
 _EXPECTED_FORM = 'write {"saga": ..., "key": ..., "input": {...}}'
 
 
@@ -87,34 +92,45 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         found = Submission(line, default, value)
     else:
         try:
-            found = Submission(
-                line, **_Envelope.model_validate({"saga": default} | value).model_dump()
-            )
+            found = Submission(line, **dict(_Envelope.model_validate({"saga": default} | value)))
         except ValidationError as error:
             raise _wrong(describe(error)) from None
         saga = app.saga(found.saga)
     _check_names(found.input, saga)
     try:
-        saga.encode_input(found.input)
-    except DefiniteError as error:
-        hint = _hint(saga.input, found.input) if error.code == ErrorCode.INVALID_INPUT else ""
-        raise DefiniteError(error.code, f"{saga.name}: {hint}" if hint else error.message) from None
+        found = found._replace(input=exact_input(saga.input, found.input))
+        _check_input(saga, found.input)
+    except ValidationError as error:
+        raise _wrong(f"{saga.name}: {_hint(error, found.input) or describe(error)}") from None
+    except TypeError as error:
+        # Of one of the app's validators; `Saga.encode_input` treats it the same way
+        raise _wrong(f"{saga.name}: TypeError: {error}") from None
     return found
+
+
+def _check_input(saga: Saga, data: dict[str, Any]) -> None:
+    """Check an input as a shard would; pydantic's own error is raised if there is one."""
+    try:
+        saga.encode_input(data)
+    except DefiniteError:
+        with suppress(RecursionError):
+            input_reader(saga.input)(data)
+        raise
 
 
 def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     """Refuse saga, key or deadline among the members of an input, which might ignore them."""
     if model.model_config.get("extra") == "allow":
         return
-    unknown = [name for name in value if name not in _names(model)]
+    unknown = islice((name for name in value if name not in _names(model)), _COMPARED_MAX)
     meant = {name: near for name in unknown if (near := _near(name, MEMBERS, _ratio_needed(model)))}
     for name, near in meant.items():
         if name != near:
-            raise _wrong(f'unknown member "{name}": write {near}')
+            raise _wrong(f'unknown member "{field_name([name])}": write {near}')
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (
-            f'"{other}" cannot be beside "{next(iter(meant))}"'
+            f'"{field_name([other])}" cannot be beside "{next(iter(meant))}"'
             if other
             else 'the member "input" is missing'
         )
@@ -126,30 +142,26 @@ def _check_names(data: dict[str, Any], saga: Saga) -> None:
     known = _names(saga.input)
     if saga.input.model_config.get("extra") == "allow" or data.keys() <= known:
         return
-    for name in data.keys() - known:
-        if near := _near(name, known - data.keys(), _ratio_needed(saga.input)):
-            raise _wrong(f'{saga.name}: unknown member "{name}": write {near}')
+    absent = {name for name in known if name not in data}
+    for name in islice((name for name in data if name not in known), _COMPARED_MAX):
+        if near := _near(name, absent, _ratio_needed(saga.input)):
+            raise _wrong(f'{saga.name}: unknown member "{field_name([name])}": write {near}')
 
 
-def _hint(model: type[BaseModel], data: dict[str, Any]) -> str:
+def _hint(error: ValidationError, data: dict[str, Any]) -> str:
     """Say what to write for a misspelt required member, or for a whole number written as 2.0."""
-    try:
-        model.model_validate(data)
-    except ValidationError as error:
-        for problem in error.errors(include_url=False, include_input=False):
-            *path, name = problem["loc"] or ("",)
-            beside = _at(data, path)
-            value = _at(data, [*path, name])
-            if problem["type"] == "int_type" and isinstance(value, float) and value.is_integer():
-                member = ".".join(map(str, problem["loc"]))
-                return f"{member}: expected a whole number, write {int(value)} instead of {value}"
-            if (
-                problem["type"] == "missing"
-                and isinstance(beside, dict)
-                and (near := _near(str(name), beside, _SIMILAR))
-            ):
-                prefix = "".join(f"{part}." for part in path)
-                return f'unknown member "{prefix}{near}": write {prefix}{name}'
+    for problem in error.errors(include_url=False, include_input=False):
+        *path, name = problem["loc"] or ("",)
+        beside, value = _at(data, path), _at(data, [*path, name])
+        member = field_name(problem["loc"])
+        if problem["type"] == "int_type" and isinstance(value, float) and value.is_integer():
+            return f"{member}: expected a whole number, write {int(value)} instead of {value}"
+        if (
+            problem["type"] == "missing"
+            and isinstance(beside, dict)
+            and (near := _near(str(name), islice(beside, _COMPARED_MAX), _SIMILAR))
+        ):
+            return f'unknown member "{field_name([*path, near])}": write {member}'
     return ""
 
 

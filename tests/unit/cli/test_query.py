@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
@@ -14,12 +15,15 @@ from raytx.orchestrator.client.handle import QueryHandle
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.deploy import attachment
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from unit.serve.till import APP
 
 ANSWER = {"balance_minor": 30, "card_token": "tok_1", "owner": "zoë"}
 
 
 class Client:
     """Answers each query with what was asked, and fails for services with these names."""
+
+    deployment = SimpleNamespace(app=APP)
 
     def __init__(self, _deployment: object) -> None: ...
 
@@ -29,6 +33,11 @@ class Client:
     def __exit__(self, *_: object) -> None: ...
 
     def query(self, service: str, name: str, request: Any, *, timeout_s: float) -> QueryHandle:
+        if service == "till":
+            handle = QueryHandle()
+            known = APP.by_service[service].bound_queries[name]
+            handle.settle(known.reply({}, encode_plain(request)), None)
+            return handle
         errors: dict[str, RaytxError] = {
             "refuses": DefiniteError("UNKNOWN_ACCOUNT", "ann was never opened"),
             "is silent": IndefiniteError("E_UNREACHABLE", "no answer"),
@@ -80,3 +89,15 @@ def test_the_answer_is_printed_as_json_without_secrets() -> None:
 def test_errors(arguments: list[str], code: int, says: str) -> None:
     result = run(*arguments)
     assert (result.exit_code, says in result.stderr) == (code, True), result.stderr
+
+
+@pytest.mark.parametrize("amount", ["1.234567890123456789", "19.90", "20000000000000000000", "7"])
+def test_numbers_keep_their_digits_and_the_answer_has_its_json_form(amount: str) -> None:
+    result = run("till", "quote", f'{{"amount": {amount}}}', "--json")
+    assert json.loads(result.stdout) == {"paidAmount": amount, "lasts": 60.0}
+
+
+def test_a_number_that_cannot_be_kept_is_refused_with_its_field() -> None:
+    result = run("till", "quote", '{"amount": 1, "count": 20000000000000000000}')
+    assert result.exit_code == 2
+    assert "quote: count: an integer must fit in 64 bits" in result.stderr

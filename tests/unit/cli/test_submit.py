@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,17 +22,20 @@ from typer.testing import CliRunner
 from raytx.orchestrator.cli import submit as submitting
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.cli.submit import IN_FLIGHT_MAX, submit_all
-from raytx.orchestrator.cli.submit_file import Submission
+from raytx.orchestrator.cli.submit_file import Submission, read_submissions
 from raytx.orchestrator.cli.submit_report import ROWS_MAX, Outcomes
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from unit.deploy.small_deployment import APP, SmallDeployment
+from unit.serve import till
 from unit.transaction_log.log_bench import Log
 
 
 class Shard:
     """A client of a shard that answers only when somebody waits, and counts what is open."""
+
+    deployment = SimpleNamespace(app=till.APP)
 
     def __init__(self) -> None:
         self._open, self.open_max = deque[tuple[Handle, str]](), 0
@@ -191,13 +195,24 @@ def test_each_outcome_is_reported(saga: str, status: str, code: str) -> None:
 
 
 @pytest.mark.parametrize("before", [0, 1, 7])
-def test_ctrl_c_keeps_known_outcomes_and_counts_the_others(before: int) -> None:
+@pytest.mark.parametrize(
+    ("error", "why"),
+    [
+        (KeyboardInterrupt(), "interrupted"),
+        (DefiniteError("E_INVALID_INPUT", "line 9: not JSON"), "line 9: not JSON"),
+        (OSError("No space left on device"), "No space left"),
+    ],
+)
+def test_ctrl_c_or_an_error_keeps_known_outcomes_and_counts_the_others(
+    before: int, error: BaseException, why: str
+) -> None:
     def told():
         yield from (outcome("COMMITTED", number) for number in range(before))
-        raise KeyboardInterrupt
+        raise error
 
     with Outcomes(keep_all=False) as outcomes:
-        assert submitting._collect(told(), 10, outcomes, lambda *_: None) == 10 - before
+        missing, reason = submitting._collect(told(), 10, outcomes, lambda *_: None)
+    assert (missing, why in reason) == (10 - before, True)
     assert outcomes.counts["committed"] == before
 
 
@@ -278,3 +293,28 @@ def test_an_unreadable_file_is_refused(name: str, tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     with pytest.raises(RaytxError, match="cannot be read"), submitting._open_twice(tmp_path / name):
         pass
+
+
+def pay(client: till.Client, line: str) -> dict[str, Any]:
+    found = read_submissions(io.BytesIO(line.encode()), till.APP)
+    (told,) = submit_all(client, found, None)  # type: ignore[arg-type]
+    return told
+
+
+@pytest.mark.parametrize("amount", ["1.234567890123456789", "99999999999999.99", "19.90"])
+@pytest.mark.parametrize("form", ['{"amount": %s}', '{"key": "k", "input": {"amount": %s}}'])
+def test_numbers_keep_their_digits_and_results_have_their_json_form(amount: str, form: str) -> None:
+    told = pay(till.Client(), form % amount)
+    assert told["results"] == {"step": {"paidAmount": amount, "lasts": 60.0}}
+
+
+def test_a_number_that_cannot_be_kept_is_refused_with_line_and_field() -> None:
+    with pytest.raises(DefiniteError, match="line 1: pay: count: an integer must fit in 64 bits"):
+        pay(till.Client(), '{"amount": 1, "count": 20000000000000000000}')
+
+
+def test_a_key_that_an_earlier_release_stored_without_trailing_zeros_gets_its_outcome() -> None:
+    client = till.Client()
+    client.submit("pay", {"amount": 19.9}, key="k")
+    assert pay(client, '{"key": "k", "input": {"amount": 19.90}}')["status"] == "COMMITTED"
+    assert pay(client, '{"key": "k", "input": {"amount": 19.80}}')["code"] == "E_KEY_CONFLICT"
