@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import resource
 import signal
 import socket
 import ssl
@@ -15,8 +16,11 @@ import typer
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 if TYPE_CHECKING:
+    import asyncio
     from collections.abc import Callable, Iterable
 
+# For everything but connections: readers of the log, the deployment's sockets, webhooks
+FILES_RESERVED = 256
 
 Certificate = Annotated[
     Path | None, typer.Option(metavar="PEM", help="Serve TLS with this certificate chain.")
@@ -98,7 +102,7 @@ def run_server(
         listener: where it listens.
         certificate: for TLS; None = without.
         private_key: of the certificate, if that does not contain it.
-        connections_max: further ones are refused.
+        connections_max: further ones are refused; fewer if the open-file limit demands it.
         shutdown_s_max: how long the requests under way may take at the end.
         before_shutdown: called on the event loop when the end begins.
         lifespan: whether the application has to be told of its start and end.
@@ -111,14 +115,16 @@ def run_server(
             before_shutdown()
             await super().shutdown(sockets)
 
+    served_max, sockets_max = connection_limits(connections_max)
     config = uvicorn.Config(
         app,
+        http=_bounded_protocol(sockets_max),
         log_level="warning",
         access_log=False,
         server_header=False,
         proxy_headers=False,
         lifespan="on" if lifespan else "off",
-        limit_concurrency=connections_max,
+        limit_concurrency=served_max,
         timeout_graceful_shutdown=shutdown_s_max,
         ssl_certfile=certificate,
         ssl_keyfile=private_key,
@@ -127,3 +133,38 @@ def run_server(
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit(0))
     Server(config).run([listener])
+
+
+def connection_limits(wanted: int) -> tuple[int, int]:
+    """Fit the connections into the open-file limit, which is raised first as far as is allowed.
+
+    Returns:
+        How many connections are served, and how many are accepted. Those in between get a 503.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = wanted + wanted // 4 + FILES_RESERVED
+    if soft < needed:
+        soft = min(needed, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    sockets_max = soft - min(FILES_RESERVED, soft // 2)
+    served_max = min(wanted, sockets_max - sockets_max // 5)
+    if served_max < wanted:
+        typer.echo(
+            f"raytx: the open-file limit of {soft} allows {served_max} connections; "
+            f"{wanted} need a hard limit of {needed} (ulimit -Hn, LimitNOFILE)",
+            err=True,
+        )
+    return served_max, sockets_max
+
+
+def _bounded_protocol(sockets_max: int) -> Any:
+    """Uvicorn's own limit answers requests with 503, but it accepts any number of connections."""
+    from uvicorn.protocols.http.auto import AutoHTTPProtocol  # noqa: PLC0415 - an extra
+
+    class BoundedProtocol(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
+        def connection_made(self, transport: asyncio.Transport) -> None:
+            super().connection_made(transport)
+            if len(self.connections) > sockets_max:
+                transport.abort()
+
+    return BoundedProtocol
