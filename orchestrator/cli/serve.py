@@ -52,6 +52,20 @@ AllowedHosts = Annotated[
         metavar="NAME", help="Another host name of this server without a token; repeatable."
     ),
 ]
+AllowedOrigins = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="ORIGIN",
+        help="Let the pages of this web site call the API (CORS), such as https://shop.example; "
+        "repeatable.",
+    ),
+]
+PathPrefix = Annotated[
+    str,
+    typer.Option(
+        metavar="PATH", help="The path under which a proxy publishes the API, such as /shop."
+    ),
+]
 Webhooks = Annotated[
     list[str] | None,
     typer.Option(
@@ -79,6 +93,8 @@ def serve(
     port: Port = PORT_DEFAULT,
     token_file: TokenFile = None,
     allow_host: AllowedHosts = None,
+    allow_origin: AllowedOrigins = None,
+    path_prefix: PathPrefix = "",
     webhook: Webhooks = None,
     webhook_secret_file: SecretFile = None,
     certificate: Certificate = None,
@@ -116,8 +132,10 @@ def serve(
                 allowed_hosts=allow_host or [],
                 webhooks=urls,
                 webhook_secret=secret,
+                allowed_origins=allow_origin or [],
+                path_prefix=path_prefix,
             )
-            url = url_of(host, listener, over_tls=certificate is not None)
+            url = url_of(host, listener, over_tls=certificate is not None) + path_prefix.lstrip("/")
             typer.echo(f"HTTP API of {place.data}: {url}  (Ctrl-C ends it)")
             # What is loaded now stays: the collector need not look at it again
             gc.collect()

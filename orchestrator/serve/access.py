@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import hmac
+import re
 from functools import lru_cache
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
+
+from starlette.middleware import Middleware
+from starlette.middleware.cors import CORSMiddleware
 
 from raytx.orchestrator.console.security import WRONG_HOST, Access
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
 TOKEN_CHARS_MIN: Final = 32
 ANY_HOST: Final = "*"
 HOSTS_KEPT: Final = 64
+_ORIGIN: Final = re.compile(r"(([a-z][a-z0-9+.-]*)://[a-z0-9._:\[\]-]+)/?")
 
 
 class HttpAccess:
@@ -29,12 +33,15 @@ class HttpAccess:
         token: the bearer token; None = none is needed.
         allowed_hosts: without a token, host names of this server besides those of loopback; "*" =
             any.
+        allowed_origins: web sites whose pages may call the API; "*" = any, with a token only.
 
     Raises:
-        DefiniteError: E_CONFIG: the token is too short.
+        DefiniteError: E_CONFIG: the token is too short, or an origin cannot be used.
     """
 
-    def __init__(self, token: str | None, allowed_hosts: Iterable[str]) -> None:
+    def __init__(
+        self, token: str | None, allowed_hosts: Iterable[str], allowed_origins: Iterable[str] = ()
+    ) -> None:
         if token is not None and len(token) < TOKEN_CHARS_MIN:
             raise DefiniteError(
                 ErrorCode.CONFIG,
@@ -42,10 +49,22 @@ class HttpAccess:
                 "one with `openssl rand -hex 32`",
             )
         self._token = None if token is None else token.encode()
+        self._origins = [_checked_origin(one, has_token=bool(token)) for one in allowed_origins]
         names = frozenset(name.lower() for name in allowed_hosts)
         self._any_host = ANY_HOST in names
         # Most requests name the same host
         self._is_own = lru_cache(HOSTS_KEPT)(Access(names=names | {"localhost"}).is_host)
+
+    def middleware(self) -> list[Middleware]:
+        """The CORS middleware, if any origin is allowed."""
+        cors = Middleware(
+            CORSMiddleware,
+            allow_origins=self._origins,
+            allow_methods=["GET", "POST"],
+            allow_headers=["*"],
+            expose_headers=["Location", "Retry-After"],
+        )
+        return [cors] if self._origins else []
 
     def check(self, request: Request) -> None:
         """Refuse a request that may not use the API.
@@ -78,10 +97,27 @@ class HttpAccess:
                 "Host",
             )
         origin = request.headers.get("origin")
-        if origin is not None and urlsplit(origin).netloc != host:
+        if (
+            origin is not None
+            and origin not in self._origins
+            and origin.partition("://")[2] != host
+        ):
             raise RequestError(
                 HTTPStatus.FORBIDDEN,
                 ErrorCode.UNAUTHORIZED,
-                "another web site sent this request: only a server with a token accepts that",
+                "another web site sent this request: allow its origin, or give the server a token",
                 "Origin",
             )
+
+
+def _checked_origin(origin: str, *, has_token: bool) -> str:
+    """Return an origin as browsers send it: in lower case, and without a default port."""
+    if origin == ANY_HOST:
+        if has_token:
+            return origin
+        problem = "without a token, every web site could submit transactions: name the origins"
+    elif found := _ORIGIN.fullmatch(origin.lower()):
+        return found[1].removesuffix({"http": ":80", "https": ":443"}.get(found[2], ""))
+    else:
+        problem = "write scheme and host in ASCII, without a path, such as https://shop.example"
+    raise DefiniteError(ErrorCode.CONFIG, f"allowed origin {origin!r}: {problem}")

@@ -18,6 +18,7 @@ from starlette.responses import Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from raytx.orchestrator.client.json_results import needs_saga
 from raytx.orchestrator.core import trace_context
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.ids import fingerprint_of
@@ -25,12 +26,23 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.serve.access import HttpAccess
 from raytx.orchestrator.serve.documents import COMMITTED, OPEN, Transaction, as_document, encode
 from raytx.orchestrator.serve.openapi import ApiPages
-from raytx.orchestrator.serve.problems import KEY_HEADER, answer_to, problem
-from raytx.orchestrator.serve.requests import WAIT_S, deadline_of, json_of, key_of, wait_of
+from raytx.orchestrator.serve.path_prefix import prefix_middleware
+from raytx.orchestrator.serve.problems import KEY_HEADER, RequestError, answer_to, problem
+from raytx.orchestrator.serve.requests import (
+    WAIT_S,
+    body_of,
+    deadline_of,
+    json_of,
+    key_in_url,
+    key_of,
+    wait_of,
+)
 from raytx.orchestrator.serve.webhooks import Webhooks
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure
-from raytx.orchestrator.values.codec import input_reader
+from raytx.orchestrator.values.codec import describe, field_name, input_reader
+from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
+from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -38,8 +50,9 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Handle
+    from raytx.orchestrator.client.handle import Handle, Outcome
     from raytx.orchestrator.core.records import StoredTransaction
+    from raytx.orchestrator.core.saga import Saga
 
     Endpoint = Callable[[Request], Awaitable[Response]]
     Find = Callable[[LogReader], StoredTransaction | None]
@@ -48,6 +61,8 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.02
 # How long a request waits for the deployment, in addition to its own wait
 ANSWER_S_MAX: Final = 10.0
+# A longer body is read in a thread, so that other requests are served meanwhile
+INLINE_BYTES_MAX: Final = 64 * 1024
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
 
@@ -58,6 +73,8 @@ def create_app(
     allowed_hosts: Iterable[str] = (),
     webhooks: Mapping[str, str] | None = None,
     webhook_secret: str = "",
+    allowed_origins: Iterable[str] = (),
+    path_prefix: str = "",
 ) -> Starlette:
     """Make the HTTP API of a deployment, as an ASGI application to run or to mount.
 
@@ -70,14 +87,19 @@ def create_app(
         webhooks: the URL that gets the outcomes, by the saga's name; "*" = of all other sagas. They
             are sent while the application's lifespan runs.
         webhook_secret: signs them: `whsec_` and at least 24 random bytes in base64.
+        allowed_origins: web sites whose pages may call the API (CORS), such as
+            "https://shop.example"; "*" = any, which needs a token.
+        path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
+            strip it or keep it.
 
     Raises:
-        DefiniteError: E_CONFIG: token, URL or secret cannot be used.
+        DefiniteError: E_CONFIG: token, URL, secret, origin or prefix cannot be used.
     """
     return HttpApi(
         client,
-        HttpAccess(token, allowed_hosts),
+        HttpAccess(token, allowed_hosts, allowed_origins),
         Webhooks(client, webhooks, webhook_secret) if webhooks else None,
+        path_prefix,
     ).app
 
 
@@ -88,10 +110,12 @@ class HttpApi:
         app: the ASGI application.
     """
 
-    def __init__(self, client: Client, access: HttpAccess, webhooks: Webhooks | None) -> None:
+    def __init__(
+        self, client: Client, access: HttpAccess, webhooks: Webhooks | None, path_prefix: str
+    ) -> None:
         self._client, self._access, self._webhooks = client, access, webhooks
         self._waits: set[asyncio.Timeout] = set()
-        self._ending = False
+        self._ending, self._next_warning_s = False, 0.0
         pages = ApiPages(newest(client.deployment.app.sagas))
         self.app = Starlette(
             routes=[
@@ -105,6 +129,7 @@ class HttpApi:
                 Route("/openapi.json", pages.document),
                 Mount("/static", StaticFiles(packages=[("raytx.orchestrator.console", "static")])),
             ],
+            middleware=[*access.middleware(), *prefix_middleware(path_prefix)],
             exception_handlers={HTTPException: _no_such_address},
             lifespan=self._lifespan,
         )
@@ -150,46 +175,47 @@ class HttpApi:
     async def _submit(self, request: Request) -> Response:
         name, key = request.path_params["saga"], key_of(request)
         wait_s, deadline_ms = wait_of(request, WAIT_S), deadline_of(request)
-        data = await json_of(request)
+        body = await body_of(request)
+        saga = self._client.deployment.app.saga(name)
+        read = partial(_input_of, saga, body)
+        data = await asyncio.to_thread(read) if len(body) > INLINE_BYTES_MAX else read()
+
+        async def submit(data: Any) -> Transaction:
+            try:
+                handle = self._client.submit(
+                    name,
+                    data,
+                    key=key,
+                    deadline_ms=deadline_ms,
+                    traceparent=self._traceparent_of(request),
+                )
+            except DefiniteError as error:
+                raise _with_field(error, saga, data) from None
+            return await self._outcome(handle, wait_s, _finder(saga, key, data), saga=name)
+
         try:
-            handle = self._client.submit(
-                name,
-                data,
-                key=key,
-                deadline_ms=deadline_ms,
-                traceparent=self._traceparent_of(request),
-            )
+            found = await submit(data)
         except DefiniteError as error:
-            return answer_to(error, self._wrong_field(error, name, data))
-
-        def find(log: LogReader) -> StoredTransaction | None:
-            stored = log.by_key(key)
-            if stored is None:
-                return None
-            # Another input under this key is about to be refused
-            payload = self._client.deployment.app.saga(name).encode_input(data)
-            is_same = stored.begun.fingerprint == fingerprint_of(name, payload)
-            return stored if is_same else None
-
-        found = await self._outcome(handle, wait_s, find)
+            if error.code != ErrorCode.KEY_CONFLICT or not (short := with_shortest_numbers(data)):
+                raise
+            found = await submit(short)
         return self._answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
     async def _look_up(self, request: Request) -> Response:
-        identity = _identity_of(request)
+        identity, wait_s = _identity_of(request), wait_of(request, 0)
         handle = self._client.lookup(**identity)
-        found = await self._outcome(handle, wait_of(request, 0), partial(_find, identity))
+        found = await self._outcome(handle, wait_s, partial(_find, identity))
         return self._answer(request, found, HTTPStatus.OK)
 
     async def _cancel(self, request: Request) -> Response:
-        identity = _identity_of(request)
-        wait_s = wait_of(request, WAIT_S)
+        identity, wait_s = _identity_of(request), wait_of(request, WAIT_S)
         handle = self._client.cancel(**identity)
         # Not given up where it is still open: the client goes on asking for the end
         found = await self._outcome(handle, wait_s, partial(_find, identity), gives_up=False)
         return self._answer(request, found, HTTPStatus.OK)
 
     async def _outcome(
-        self, handle: Handle, wait_s: float, find: Find, *, gives_up: bool = True
+        self, handle: Handle, wait_s: float, find: Find, *, saga: str = "", gives_up: bool = True
     ) -> Transaction:
         """Wait for the outcome; the transaction is OPEN if it has begun and there is none in time.
 
@@ -197,23 +223,28 @@ class HttpApi:
             handle: of the request to the deployment.
             wait_s: how long to wait for it.
             find: finds the transaction in the log.
+            saga: its name, if the request has it.
             gives_up: whether that request ends with the wait.
 
         Raises:
-            DefiniteError: what the handle raises.
-            IndefiniteError: E_UNREACHABLE: the deployment does not answer.
+            DefiniteError: only if the handle raises it.
+            IndefiniteError: E_UNREACHABLE: the deployment or its log does not answer.
         """
         until_s = time.monotonic() + wait_s + ANSWER_S_MAX
         try:
             while time.monotonic() < until_s:
                 with suppress(TimeoutError):
-                    return as_document(await self._within(handle, wait_s or POLL_S))
+                    return await self._document(await self._within(handle, wait_s or POLL_S), saga)
                 wait_s = 0
-                stored = await asyncio.to_thread(self._read_log, find)
-                if stored is not None and stored.decided is None:
-                    # It is durable, and goes on without this request
-                    begun = stored.begun
-                    return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
+                # The handle may still get the outcome
+                with suppress(IndefiniteError):
+                    stored = await self._read_log(find)
+                    if stored is not None and stored.decided is None:
+                        # It is durable, and goes on without this request
+                        begun = stored.begun
+                        return Transaction(
+                            transaction=begun.transaction, status=OPEN, key=begun.key
+                        )
         finally:
             if gives_up and not handle.done():
                 self._client.abandon(handle)
@@ -221,6 +252,13 @@ class HttpApi:
             ErrorCode.UNREACHABLE,
             "the deployment does not answer: the request may have been carried out, or not",
         )
+
+    async def _document(self, outcome: Outcome, saga: str) -> Transaction:
+        app = self._client.deployment.app
+        if not saga and needs_saga(app, (result.step for result in outcome.encoded)):
+            stored = await self._read_log(partial(_find, {"transaction": outcome.transaction}))
+            saga = "" if stored is None else stored.begun.saga
+        return as_document(outcome, app, saga)
 
     async def _within(self, handle: Handle, limit_s: float) -> Any:
         async with asyncio.timeout(POLL_S if self._ending else limit_s) as wait:
@@ -230,9 +268,22 @@ class HttpApi:
             finally:
                 self._waits.discard(wait)
 
-    def _read_log(self, find: Find) -> StoredTransaction | None:
-        with closing(LogReader(self._client.deployment.place.read_log())) as log:
-            return find(log)
+    async def _read_log(self, find: Find) -> StoredTransaction | None:
+        """Read the log. A failure says nothing about the transaction, so it is never definite."""
+
+        def read() -> StoredTransaction | None:
+            with closing(LogReader(self._client.deployment.place.read_log())) as log:
+                return find(log)
+
+        try:
+            return await asyncio.to_thread(read)
+        except Exception as error:  # noqa: BLE001 - of the store, of its driver, or of the system
+            if (now_s := time.monotonic()) >= self._next_warning_s:
+                self._next_warning_s = now_s + ANSWER_S_MAX
+                logging.getLogger("raytx").warning("the log cannot be read: %s", redact(str(error)))
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, "the transaction log cannot be read now: ask again"
+            ) from None
 
     def _answer(self, request: Request, found: Transaction, status: int) -> Response:
         location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
@@ -244,19 +295,52 @@ class HttpApi:
             return None
         return given if trace_context.parse(given) is not None else None
 
-    def _wrong_field(self, error: DefiniteError, saga: str, data: Any) -> str | None:
-        """Which part of a refused submit is wrong; None if the message begins with it."""
-        if error.code == ErrorCode.INVALID_KEY:
-            return KEY_HEADER
-        if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga}: "):
-            return None
+
+def _input_of(saga: Saga, body: bytes) -> Any:
+    document = json_of(body)
+    try:
+        return exact_input(saga.input, document)
+    except ValidationError as error:
+        raise _misfit(f"{saga.name}: {describe(error)}", error) from None
+    except TypeError as error:
+        # Of one of the app's validators; `Saga.encode_input` treats it the same way
+        raise _misfit(f"{saga.name}: TypeError: {error}") from None
+
+
+def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
+    """Add to the refusal of a submit which part of the request is wrong."""
+    if error.code == ErrorCode.INVALID_KEY:
+        return RequestError(HTTPStatus.BAD_REQUEST, error.code, error.message, KEY_HEADER)
+    if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
+        return error
+    # The app's validators may raise anything
+    with suppress(Exception):
         try:
-            input_reader(self._client.deployment.app.saga(saga).input)(data)
-        except ValidationError as wrong:
-            return ".".join(map(str, wrong.errors(include_url=False)[0]["loc"]))
-        except Exception:  # noqa: BLE001 - a user's validator may raise anything
-            return ""
-        return ""
+            input_reader(saga.input)(data)
+        except ValidationError as cause:
+            return _misfit(error.message, cause)
+    return _misfit(error.message)
+
+
+def _misfit(message: str, cause: ValidationError | None = None) -> RequestError:
+    path = cause.errors(include_url=False)[0]["loc"] if cause else ()
+    return RequestError(
+        HTTPStatus.UNPROCESSABLE_ENTITY, ErrorCode.INVALID_INPUT, message, field_name(path)
+    )
+
+
+def _finder(saga: Saga, key: str, data: Any) -> Find:
+    """Make the function that finds the transaction of a submit in the log."""
+
+    def find(log: LogReader) -> StoredTransaction | None:
+        stored = log.by_key(key)
+        if stored is None:
+            return None
+        # Another input under this key is about to be refused
+        is_same = stored.begun.fingerprint == fingerprint_of(saga.name, saga.encode_input(data))
+        return stored if is_same else None
+
+    return find
 
 
 def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | None:
@@ -269,11 +353,7 @@ def _identity_of(request: Request) -> dict[str, str]:
     """What the request names: an id in the path, or the parameter `key`."""
     if "transaction" in request.path_params:
         return {"transaction": request.path_params["transaction"]}
-    if "key" not in request.query_params:
-        raise DefiniteError(
-            ErrorCode.INVALID_KEY, "key: name the transaction with this parameter, ?key=..."
-        )
-    return {"key": request.query_params["key"]}
+    return {"key": key_in_url(request)}
 
 
 async def _no_such_address(_: Request, error: Exception) -> Response:

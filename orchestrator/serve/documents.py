@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
+from raytx.orchestrator.client.json_results import json_results
+from raytx.orchestrator.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.values.redaction import REDACTED
 from raytx.orchestrator.values.secret_fields import Secret
 
 if TYPE_CHECKING:
     from raytx.orchestrator.client.handle import Outcome
+    from raytx.orchestrator.runtime.app import App
 
 OPEN: Final = "OPEN"
 COMMITTED: Final = "COMMITTED"
+# As `describe_failure` and `location_of` write it
+_SOURCE_LINE: Final = re.compile(r", line \d+, ")
+# A slash in their messages comes from the caller's request
+_QUOTE_REQUEST: Final = frozenset(
+    {
+        ErrorCode.INVALID_INPUT,
+        ErrorCode.INVALID_KEY,
+        ErrorCode.KEY_CONFLICT,
+        ErrorCode.UNKNOWN,
+        ErrorCode.UNKNOWN_SAGA,
+    }
+)
 
 
 class Transaction(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,20 +90,41 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ] = 0
 
 
-def as_document(outcome: Outcome) -> Transaction:
-    """The document of an outcome."""
+def as_document(outcome: Outcome, app: App | None = None, saga: str = "") -> Transaction:
+    """The document of an outcome, without file names or source lines of the server.
+
+    Args:
+        outcome: of the transaction.
+        app: its models define the JSON form of the results; without it they stay plain data.
+        saga: name of the transaction's saga, if it is known.
+    """
+    message = outcome.message
+    if reveals_server(outcome.code, message):
+        meaning = CATALOGUE[ErrorCode(outcome.code)].meaning
+        message = f"{meaning}; `raytx show {outcome.transaction}` has the details"
+    results = outcome.results if outcome.has_results else None
+    if results and app is not None:
+        results = json_results(app, saga, results)
     return Transaction(
         transaction=outcome.transaction,
         status=outcome.status.value,
         key=outcome.key or None,
-        results=outcome.results if outcome.has_results else None,
+        results=results,
         results_missing=outcome.results_missing,
         code=outcome.code,
-        message=outcome.message,
+        message=message,
         service=outcome.service,
         step=outcome.step,
         attempts=outcome.attempts,
     )
+
+
+def reveals_server(code: str, message: str) -> bool:
+    """Whether a message of raytx may quote a path, a URL or a source line of the server."""
+    if code not in CATALOGUE:
+        # A service's refusal, which is written for the caller
+        return False
+    return bool(_SOURCE_LINE.search(message)) or ("/" in message and code not in _QUOTE_REQUEST)
 
 
 def encode(document: msgspec.Struct) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
@@ -10,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from pydantic.errors import PydanticUserError
-from pydantic.json_schema import models_json_schema
+from pydantic.json_schema import GenerateJsonSchema, models_json_schema
+from pydantic_core import SchemaError, SchemaValidator
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse
 
 from raytx.orchestrator.console.security import HEADERS
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from pydantic import BaseModel
+    from pydantic_core.core_schema import StringSchema, WithDefaultSchema
     from starlette.requests import Request
     from starlette.responses import Response
 
@@ -69,8 +72,9 @@ class ApiPages:
             lstrip_blocks=True,
         )
         templates.filters["pretty"] = lambda value: json.dumps(value, indent=2, ensure_ascii=False)
+        base = request.url.replace(path=request.scope.get("root_path", ""), query="")
         text = templates.get_template("docs.html").render(
-            document=self._document, base=str(request.base_url).rstrip("/"), key_header=KEY_HEADER
+            document=self._document, base=base, key_header=KEY_HEADER
         )
         return HTMLResponse(text, headers=HEADERS)
 
@@ -87,7 +91,14 @@ def openapi_document(sagas: Mapping[str, Saga]) -> Json:
     )
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
     by_id = [_parameter("transaction", "path", "The id.", type="string", pattern="^[0-9a-f]{32}$")]
-    by_key = [_parameter("key", "query", "The idempotency key.", type="string")]
+    by_key = [
+        _parameter(
+            "key",
+            "query",
+            "The idempotency key, percent-encoded: a space is %20, and a bare + is refused.",
+            type="string",
+        )
+    ]
     paths = {
         f"/v1/sagas/{name}/transactions": {"post": _submit(saga, inputs[saga.input])}
         for name, saga in sagas.items()
@@ -157,7 +168,7 @@ def _submit(saga: Saga, schema: Json) -> Json:
     content: Json = {"schema": schema}
     # The saga may have no example, or one that JSON cannot show
     with suppress(RaytxError, ValueError):
-        content["example"] = saga.sample(0).model_dump(mode="json", by_alias=True)
+        content["example"] = json.loads(saga.sample(0).model_dump_json(by_alias=True))
     operation["requestBody"] = {"required": True, "content": {"application/json": content}}
     return operation
 
@@ -237,6 +248,38 @@ def _input_schemas(models: Iterable[type[BaseModel]]) -> tuple[dict[type[BaseMod
     by_model, definitions = models_json_schema(
         [(model, "validation") for model in dict.fromkeys(described)],
         ref_template=f"{_SCHEMAS}{{model}}",
+        schema_generator=_PortableSchema,
     )
     found |= {model: schema for (model, _), schema in by_model.items()}  # type: ignore[misc]
     return found, definitions.get("$defs", {})
+
+
+class _PortableSchema(GenerateJsonSchema):
+    """Leaves out what pydantic accepts in a model and OpenAPI tools reject in a schema."""
+
+    def str_schema(self, schema: StringSchema) -> Json:
+        found = super().str_schema(schema)
+        try:
+            re.compile(found.get("pattern", ""))
+        except re.error:
+            # pydantic's regular expressions are Rust's, with classes such as \p{L}
+            found["x-pattern"] = found.pop("pattern")
+        return found
+
+    def default_schema(self, schema: WithDefaultSchema) -> Json:
+        found = super().default_schema(schema)
+        if "default" in found and not _is_valid(found["default"], schema["schema"]):
+            del found["default"]
+        return found
+
+
+def _is_valid(default: Any, schema: Any) -> bool:
+    """Whether a caller could send a field's default; pydantic does not validate defaults."""
+    try:
+        SchemaValidator(schema).validate_json(json.dumps(default, allow_nan=False), strict=True)
+    except SchemaError:
+        # The field refers to a definition outside of its schema
+        return default is not None or schema["type"] == "nullable"
+    except Exception:  # noqa: BLE001 - the app's validators may raise anything
+        return False
+    return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -15,7 +16,9 @@ from raytx.orchestrator.errors import (
     RaytxError,
     RefusedForNowError,
 )
-from raytx.orchestrator.serve.documents import Problem, encode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.serve.documents import Problem, encode, reveals_server
+from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
 # For refusals that do not say when to try again
 RETRY_AFTER_MS: Final = 1_000
 KEY_HEADER: Final = "Idempotency-Key"
+ENCODING_HEADER: Final = "Content-Encoding"
+DETAIL_CHARS_MAX: Final = 2_000
 _NAMED: Final = re.compile(r"([a-z_]+): ")
 _STATUS_OF: Final = {
     ErrorCode.INVALID_INPUT: HTTPStatus.UNPROCESSABLE_ENTITY,
@@ -52,18 +57,9 @@ class RequestError(DefiniteError):
         self.status, self.field = status, field
 
 
-def answer_to(error: RaytxError, field: str | None = None) -> Response:
-    """The answer to a request that ended with an error.
-
-    Args:
-        error: what was raised.
-        field: what is wrong in the request; None = what the message begins with, as in "key: ...".
-    """
-    if error.code == ErrorCode.KEY_CONFLICT:
-        field = KEY_HEADER
-    if field is None:
-        named = _NAMED.match(error.message)
-        field = getattr(error, "field", "") or (named[1] if named else "")
+def answer_to(error: RaytxError) -> Response:
+    """The answer to a request that ended with an error."""
+    field = _field_of(error)
     status = _status_of(error)
     retry_after_ms = 0
     if isinstance(error, RefusedForNowError):
@@ -74,10 +70,12 @@ def answer_to(error: RaytxError, field: str | None = None) -> Response:
     headers = {"retry-after": str(-(-retry_after_ms // 1_000))} if retry_after_ms else {}
     if status == HTTPStatus.UNAUTHORIZED:
         headers["www-authenticate"] = "Bearer"
+    if status == HTTPStatus.UNSUPPORTED_MEDIA_TYPE and field == ENCODING_HEADER:
+        headers["accept-encoding"] = "gzip"
     return problem(
         status,
         error.code,
-        error.message,
+        _detail_of(error),
         field=field,
         remedy=entry.remedy if entry else "",
         retry_after_ms=retry_after_ms,
@@ -106,6 +104,23 @@ def problem(
         retry_after_ms=retry_after_ms,
     )
     return Response(encode(document), status, headers, "application/problem+json")
+
+
+def _field_of(error: RaytxError) -> str:
+    if isinstance(error, RequestError):
+        return error.field
+    if error.code == ErrorCode.KEY_CONFLICT:
+        return KEY_HEADER
+    # The message may begin with it, as in "key: ..."
+    named = _NAMED.match(error.message)
+    return named[1] if named else ""
+
+
+def _detail_of(error: RaytxError) -> str:
+    if not reveals_server(error.code, error.message):
+        return clipped(error.message, DETAIL_CHARS_MAX)
+    logging.getLogger("raytx").warning("a request failed: %s", redact(str(error)))
+    return f"{CATALOGUE[ErrorCode(error.code)].meaning}; the server's log has the details"
 
 
 def _status_of(error: RaytxError) -> int:

@@ -15,6 +15,10 @@ if TYPE_CHECKING:
 
     from starlette.types import ASGIApp
 
+# Requests mostly wait for their outcomes: with Ray Serve's default of 5, five slow transactions
+# would block a replica
+ONGOING_REQUESTS_MAX = 1_000
+
 
 def ray_serve_app(
     data: str | Path = "raytx-data",
@@ -24,6 +28,7 @@ def ray_serve_app(
     allowed_hosts: Iterable[str] = (),
     webhooks: Mapping[str, str] | None = None,
     webhook_secret: str = "",
+    allowed_origins: Iterable[str] = (),
     deployment: Mapping[str, Any] | None = None,
 ) -> Any:
     """Make the HTTP API a Ray Serve application, for `serve.run` or `serve run`.
@@ -34,11 +39,13 @@ def ray_serve_app(
     Args:
         data: the data directory.
         app: import path of the app, where nothing runs or ran on the directory.
-        token: as for `create_app`, like the next three.
+        token: as for `create_app`, like the next four.
         allowed_hosts: see there.
         webhooks: see there; one replica sends them.
         webhook_secret: see there.
+        allowed_origins: see there.
         deployment: options of `serve.deployment`, such as `{"num_replicas": 2}`.
+            `max_ongoing_requests` is 1,000 unless it is given here.
 
     Raises:
         DefiniteError: E_CONFIG: Ray Serve is not installed.
@@ -49,7 +56,7 @@ def ray_serve_app(
         raise DefiniteError(
             ErrorCode.CONFIG, f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
         ) from None
-    path, hosts = str(named_directory(data)), list(allowed_hosts)
+    path, hosts, origins = str(named_directory(data)), list(allowed_hosts), list(allowed_origins)
 
     def build() -> ASGIApp:
         return create_app(
@@ -58,9 +65,11 @@ def ray_serve_app(
             allowed_hosts=hosts,
             webhooks=webhooks,
             webhook_secret=webhook_secret,
+            allowed_origins=origins,
         )
 
     class Raytx:
         """Replaced by the application that `build` makes in each replica."""
 
-    return serve.deployment(**deployment or {})(serve.ingress(build)(Raytx)).bind()
+    options = {"max_ongoing_requests": ONGOING_REQUESTS_MAX, **(deployment or {})}
+    return serve.deployment(**options)(serve.ingress(build)(Raytx)).bind()

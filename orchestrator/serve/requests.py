@@ -1,16 +1,21 @@
-"""What a request says: its idempotency key, how long it waits, and its JSON body."""
+"""Reads a request: its idempotency key, how long it waits, and its JSON body."""
 
 from __future__ import annotations
 
 import asyncio
+import gzip
+import io
 import re
+import zlib
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote_to_bytes
 
 from raytx.orchestrator.core.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.serve.problems import KEY_HEADER, RequestError
-from raytx.orchestrator.values.json_documents import read_document
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.serve.problems import ENCODING_HEADER, KEY_HEADER, RequestError
+from raytx.orchestrator.values.json_documents import compression_of, read_document
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -21,8 +26,10 @@ BODY_S_MAX: Final = 30
 WAIT_S_MAX: Final = 60
 # Of submits and cancels that say nothing: most take milliseconds, so they get the outcome
 WAIT_S: Final = 10
-_PREFERRED_WAIT: Final = re.compile(r'(?:^|[\s,;])wait\s*=\s*"?(\d+)', re.IGNORECASE)
+_PREFERRED_WAIT: Final = re.compile(r'(?:^|[\s,;])wait\s*=\s*"?(\d{1,15})', re.IGNORECASE)
 _RESPOND_ASYNC: Final = re.compile(r"(?:^|[\s,;])respond-async\b", re.IGNORECASE)
+_BARE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_PARAMETERS: Final = (b"key", b"wait")
 _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
@@ -42,15 +49,33 @@ def key_of(request: Request) -> str:
             "such as the order's number, and the same one if you repeat the request",
             KEY_HEADER,
         )
-    try:
-        key = given[0].encode("latin-1").decode()
-    except UnicodeDecodeError:
-        raise RequestError(
-            HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, "the key is not UTF-8", KEY_HEADER
-        ) from None
-    if len(key) > 1 and key[0] == key[-1] == '"':
-        return re.sub(r'\\(["\\])', r"\1", key[1:-1])
-    return key
+    return _key(given[0].encode("latin-1"), KEY_HEADER)
+
+
+def key_in_url(request: Request) -> str:
+    """The parameter `key`: the percent-encoded value of the header, which names the same key.
+
+    A spelling that clients use for different keys is refused, since a cancel must not guess.
+
+    Raises:
+        RequestError: E_INVALID_KEY.
+    """
+    pairs = [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
+    given = [value for name, _, value in pairs if name == b"key"]
+    if len(given) != 1:
+        raise _wrong_key("name the transaction with this parameter, once: ?key=...")
+    # The rest of a key that has an unencoded & looks like another parameter
+    is_cancel = request.method == "POST"
+    if any(not equals or (is_cancel and name not in _PARAMETERS) for name, equals, _ in pairs):
+        raise _wrong_key("the URL has an unknown parameter: write an & in a key as %26")
+    if b"+" in given[0]:
+        raise _wrong_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
+    if _BARE_PERCENT.search(given[0]):
+        raise _wrong_key("it is not percent-encoded: write a % as %25")
+    value = unquote_to_bytes(given[0])
+    if value != value.strip(b" "):
+        raise _wrong_key("a header loses spaces at its ends: put the key in double quotes (%22)")
+    return _key(value, "key")
 
 
 def wait_of(request: Request, default_s: float) -> float:
@@ -78,22 +103,15 @@ def deadline_of(request: Request) -> int | None:
     return None if given is None else _whole_number("deadline_ms", given)
 
 
-async def json_of(request: Request) -> Any:
-    """The JSON document in the body.
+async def body_of(request: Request) -> bytes:
+    """The body of a request that declares it as JSON, decompressed if it is gzip.
 
     Raises:
-        RequestError: E_INVALID_INPUT: it is not JSON in UTF-8, or did not arrive in time;
+        RequestError: E_INVALID_INPUT: it has another type or encoding, or did not arrive in time;
             E_TOO_LARGE.
     """
-    kind, _, parameters = request.headers.get("content-type", "").partition(";")
-    is_json = kind.strip().lower() == "application/json"
-    if not is_json or ("charset" in parameters.lower() and not _UTF_8.search(parameters)):
-        raise RequestError(
-            HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-            ErrorCode.INVALID_INPUT,
-            "the body must be JSON in UTF-8: send Content-Type: application/json",
-            "Content-Type",
-        )
+    _check_type(request)
+    is_gzip = _is_gzip(request)
     try:
         async with asyncio.timeout(BODY_S_MAX):
             body = await _body(request)
@@ -103,33 +121,100 @@ async def json_of(request: Request) -> Any:
             ErrorCode.INVALID_INPUT,
             f"the body did not arrive within {BODY_S_MAX} s",
         ) from None
+    return await asyncio.to_thread(_decompressed, body) if is_gzip else body
+
+
+def json_of(body: bytes) -> Any:
+    """The JSON document in a body.
+
+    Raises:
+        RequestError: E_INVALID_INPUT: it is not JSON in UTF-8.
+    """
     try:
         body.decode()
         return read_document(body)
     except UnicodeDecodeError:
         problem = "the body is not UTF-8"
+        if compression_of(body) == "gzip":
+            problem = f"the body is compressed: send {ENCODING_HEADER}: gzip"
     except DefiniteError as error:
         problem = f"the body is not JSON: {error.message}"
     raise RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_INPUT, problem)
 
 
+def _key(value: bytes, field: str) -> str:
+    try:
+        key = value.decode()
+    except UnicodeDecodeError:
+        raise RequestError(
+            HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, "the key is not UTF-8", field
+        ) from None
+    if len(key) > 1 and key[0] == key[-1] == '"':
+        return re.sub(r'\\(["\\])', r"\1", key[1:-1])
+    return key
+
+
+def _wrong_key(problem: str) -> RequestError:
+    return RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, f"key: {problem}", "key")
+
+
+def _check_type(request: Request) -> None:
+    kind, _, parameters = request.headers.get("content-type", "").partition(";")
+    is_json = kind.strip().lower() == "application/json"
+    if not is_json or ("charset" in parameters.lower() and not _UTF_8.search(parameters)):
+        raise RequestError(
+            HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
+            ErrorCode.INVALID_INPUT,
+            "the body must be JSON in UTF-8: send Content-Type: application/json",
+            "Content-Type",
+        )
+
+
+def _is_gzip(request: Request) -> bool:
+    encoding = ",".join(request.headers.getlist(ENCODING_HEADER)).strip().lower()
+    if encoding in ("", "identity", "gzip", "x-gzip"):
+        return encoding.endswith("gzip")
+    raise RequestError(
+        HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
+        ErrorCode.INVALID_INPUT,
+        f"{ENCODING_HEADER} {clipped(encoding, ECHO_CHARS_MAX)!r} is not supported: send the body "
+        "uncompressed, or as gzip",
+        ENCODING_HEADER,
+    )
+
+
+def _decompressed(body: bytes) -> bytes:
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(body)) as stream:
+            content = stream.read(BODY_BYTES_MAX + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise RequestError(
+            HTTPStatus.BAD_REQUEST,
+            ErrorCode.INVALID_INPUT,
+            f"the body is not valid gzip: {error}",
+            ENCODING_HEADER,
+        ) from None
+    _check_size(len(content), "the decompressed body")
+    return content
+
+
 async def _body(request: Request) -> bytes:
     length = request.headers.get("content-length", "0")
-    pieces, size = [], int(length) if length.isdecimal() else 0
-    if size <= BODY_BYTES_MAX:
-        size = 0
-        async for piece in request.stream():
-            pieces.append(piece)
-            size += len(piece)
-            if size > BODY_BYTES_MAX:
-                break
+    _check_size(int(length) if length.isdecimal() else 0, "the body")
+    body = bytearray()
+    async for piece in request.stream():
+        body += piece
+        _check_size(len(body), "the body")
+    return bytes(body)
+
+
+def _check_size(size: int, what: str) -> None:
     if size > BODY_BYTES_MAX:
         raise RequestError(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
             ErrorCode.TOO_LARGE,
-            f"the body is longer than {BODY_BYTES_MAX} bytes",
+            f"{what} is longer than {BODY_BYTES_MAX} bytes",
         )
-    return b"".join(pieces)
 
 
 def _whole_number(name: str, text: str) -> int:

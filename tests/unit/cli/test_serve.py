@@ -108,3 +108,9 @@ def test_what_is_missing_is_named(run, monkeypatch):
     monkeypatch.setattr(serve, "PACKAGES", ("no_such_package",))
     result, _ = run()
     assert "pip install 'raytx[serve]'" in result.stderr
+
+
+def test_origins_and_path_prefix(run):
+    result, served = run("--allow-origin", "https://shop.example", "--path-prefix", "/shop")
+    assert (served["allowed_origins"], served["path_prefix"]) == (["https://shop.example"], "/shop")
+    assert "/shop  (Ctrl-C" in result.stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -16,3 +17,11 @@ def test_without_ray_serve_the_error_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray.serve", None)
     with pytest.raises(DefiniteError, match=r"E_CONFIG: Ray Serve .* pip install 'ray\[serve\]'"):
         ray_serve_app("shop-data")
+
+
+@pytest.mark.parametrize(("given", "expected"), [(None, 1_000), ({"max_ongoing_requests": 7}, 7)])
+def test_a_replica_takes_many_requests_at_once(monkeypatch, given, expected):
+    serve = MagicMock()
+    monkeypatch.setattr("ray.serve", serve, raising=False)
+    ray_serve_app("shop-data", deployment=given)
+    serve.deployment.assert_called_once_with(max_ongoing_requests=expected)
