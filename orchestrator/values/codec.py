@@ -5,6 +5,7 @@ The stored form is a map from field names to plain data.
 
 from __future__ import annotations
 
+import json
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import datetime
 from functools import cache, partial
+from itertools import islice
 from operator import attrgetter
 from typing import Any, Final, cast
 
@@ -325,7 +327,7 @@ def is_plain_in_json(model: type[BaseModel]) -> bool:
 
 def describe(error: ValidationError) -> str:
     """Describe a validation error: the fields and what is wrong with them, without the values."""
-    shown = error.errors(include_url=False, include_input=False)[:ERRORS_SHOWN_MAX]
+    shown = islice(_errors(error), ERRORS_SHOWN_MAX)
     parts = [f"{field_name(item['loc']) or 'input'}: {clipped(item['msg'])}" for item in shown]
     left = error.error_count() - len(parts)
     return "; ".join(parts) + (f"; and {left} more" if left else "")
@@ -367,6 +369,14 @@ def _members(value: Any) -> Iterator[tuple[Any, Any]]:
     if is_dataclass(value) and not isinstance(value, type):
         return ((field.name, getattr(value, field.name, None)) for field in fields(value))
     return enumerate(value if isinstance(value, list | tuple | set | frozenset | deque) else ())
+
+
+def _errors(error: ValidationError) -> Iterator[Any]:
+    """Yield the errors one by one; `error.errors()` takes 700 bytes for each, all at once."""
+    text, end = error.json(include_url=False, include_context=False, include_input=False), 0
+    for _ in range(error.error_count()):
+        item, end = json.JSONDecoder().raw_decode(text, end + 1)
+        yield item
 
 
 def _fields(value: Any) -> Any:

@@ -219,6 +219,17 @@ def test_a_large_document_is_refused_at_its_first_error(document: Any, field: st
     assert describe(caught.value).startswith(f"{field}: ")
 
 
+def test_many_errors_are_described_without_a_python_object_for_each() -> None:
+    with pytest.raises(ValidationError) as caught:
+        Basket.model_validate(UNKNOWN | {"metadata": {}})
+    tracemalloc.start()
+    text = describe(caught.value)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert text.endswith(f"k4: Extra inputs are not permitted; and {MANY - 5} more")
+    assert peak < 150 * MANY
+
+
 def test_a_large_document_that_fits_is_read_whole() -> None:
     text = '{"metadata": {"a": [' + ", ".join(['{"unitPrice": 1.50}'] * MANY) + "]}}"
     basket: Any = read_model(Basket, read_document(text.encode()))
