@@ -10,12 +10,15 @@ from email.message import Message
 from typing import TYPE_CHECKING, Final
 from urllib.error import URLError
 
+from raytx.actors.runtime.cache import LruCache
 from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerPolicy, BreakerState
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+# How many failing transactions are remembered
+FAILING_MAX = 65_536
 _UNREACHABLE = (ConnectionError, TimeoutError, socket.gaierror)
 # Base classes of such errors in HTTP clients, which need not be installed
 _UNREACHABLE_NAMES: Final = frozenset(
@@ -58,6 +61,9 @@ class Provider:
     refused then, except for a few that find out whether it answers again. Commits and rollbacks go
     on.
 
+    A transaction that keeps failing while others get answers says nothing about the provider, which
+    may be replaying a stored error. So its failures count only until the next good answer.
+
     Args:
         service: the service's name, for the log.
         policy: of the breaker.
@@ -69,6 +75,9 @@ class Provider:
     ) -> None:
         self._service, self._monotonic_s = service, monotonic_s
         self._breaker = Breaker(policy, self._log_change)
+        self._answers = 0
+        # By transaction: `_answers` at its first failure
+        self._first_failures: LruCache[str, int] = LruCache(FAILING_MAX)
 
     @property
     def problem(self) -> str:
@@ -81,6 +90,7 @@ class Provider:
 
     def answered(self) -> None:
         """A call has returned, or failed for another reason than the provider's state."""
+        self._answers += 1
         self._breaker.on_good_answer(self._now_ms())
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
@@ -88,10 +98,11 @@ class Provider:
         if _is_replay(error) or _is_replay(error.__cause__):
             # A stored answer says nothing about the provider's present state, good or bad
             return
-        if is_unreachable(error):
-            self._breaker.on_not_serving(transaction, message, self._now_ms())
-        else:
+        if not is_unreachable(error):
             self.answered()
+        elif self._first_failures.get(transaction, self._answers) == self._answers:
+            self._first_failures.put(transaction, self._answers)
+            self._breaker.on_not_serving(transaction, message, self._now_ms())
 
     def _now_ms(self) -> int:
         return int(self._monotonic_s() * 1_000)

@@ -1,0 +1,64 @@
+"""Only the provider's health opens its circuit breaker, not a few steps that keep failing."""
+
+from __future__ import annotations
+
+import pytest
+
+from raytx.actors.runtime.provider import Provider
+from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+
+
+class ServerError(Exception):
+    status = 500
+
+
+class Traffic:
+    def __init__(self):
+        self.now_s = 0.0
+        self.provider = Provider("cards", BreakerPolicy(), lambda: self.now_s)
+
+    def fail(self, transactions, error):
+        """A second in which each transaction is retried once."""
+        self.now_s += 1
+        for transaction in transactions:
+            self.provider.failed(transaction, error, "failed")
+
+    def admitted(self, count):
+        """How many of so many new transactions may call; those that do get an answer."""
+        admitted = sum(self.provider.may_begin() for _ in range(count))
+        for _ in range(admitted):
+            self.provider.answered()
+        return admitted
+
+
+STUCK = [f"stuck-{number}" for number in range(40)]
+ERRORS = pytest.mark.parametrize("error", [ServerError(), TimeoutError(), ConnectionResetError()])
+
+
+@ERRORS
+def test_steps_that_keep_failing_do_not_keep_the_breaker_open_after_an_incident(error):
+    traffic = Traffic()
+    for _ in range(5):
+        traffic.fail(STUCK, error)
+    assert traffic.admitted(10) == 3
+    for _ in range(60):
+        traffic.fail(STUCK, error)
+        assert traffic.admitted(5) == 5
+
+
+@ERRORS
+def test_steps_that_fail_beside_good_ones_do_not_open_it(error):
+    traffic = Traffic()
+    for second in range(1, 60):
+        traffic.fail(STUCK[: 2 * second], error)
+        assert traffic.admitted(4) == 4
+
+
+@ERRORS
+def test_another_outage_opens_it_again(error):
+    traffic = Traffic()
+    traffic.fail(STUCK, error)
+    assert traffic.admitted(5) == 5
+    for second in range(20):
+        traffic.fail([*STUCK, *(f"new-{number}" for number in range(second))], error)
+    assert traffic.admitted(10) == 3
