@@ -603,15 +603,6 @@ class ServiceActor(Actor):
         self._meter.inquiries += len(held)
         epochs = self._runner.fence.epochs
         inquiries = [Inquiry(txn, step, epochs.get(partition_of(txn), 0)) for txn, step in held]
-        log_event(
-            "in_doubt",
-            level="WARNING",
-            service=self._spec.name,
-            transaction=held[0][0],
-            step=held[0][1],
-            rows=len(held),
-            message="asking for the decision of steps that have been prepared for too long",
-        )
         try:
             commands = await self._owner.ask(inquiries)
         except IndefiniteError as error:
@@ -622,7 +613,18 @@ class ServiceActor(Actor):
                 code=error.code,
                 message=error.message,
             )
-            return
+            commands = []
+        waiting = {(one.transaction, one.step) for one in commands if one.kind is Kind.PREPARE}
+        if doubted := self._in_doubt.answered(held, waiting):
+            log_event(
+                "in_doubt",
+                level="WARNING",
+                service=self._spec.name,
+                transaction=doubted[0][0],
+                step=doubted[0][1],
+                rows=len(doubted),
+                message="asked for the decision of steps that have been prepared for too long",
+            )
         decided = [
             Work(command, "")
             for command in commands

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raytx.orchestrator.core.retry import RetryPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from raytx.actors.runtime.ledger import Key
 
@@ -33,14 +33,23 @@ class InDoubtTracker:
         self._waiting: dict[Key, int] = {}
         # How often they were asked about, and when next
         self._asked: dict[Key, tuple[int, int]] = {}
+        # Those of them whose transaction waits on `NotYet`, by their shard's latest answer
+        self._explained: set[Key] = set()
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._asked)
 
     @property
     def in_doubt(self) -> int:
-        """How many steps were asked about and have no decision yet."""
-        return sum(1 for times, _ in self._asked.values() if times)
+        """How many steps were asked about and have neither a decision nor a reason to wait."""
+        asked = self._asked.items()
+        return sum(1 for key, (times, _) in asked if times and key not in self._explained)
+
+    def answered(self, keys: Iterable[Key], waiting: Collection[Key]) -> list[Key]:
+        """Note which of the steps that were asked about wait for a reason; returns the others."""
+        doubted = [key for key in keys if key not in waiting]
+        self._explained = {*self._explained, *waiting}.difference(doubted) & self._asked.keys()
+        return doubted
 
     def add_recovered(self, keys: Iterable[Key], now_ms: int) -> None:
         """Add steps found when the database was opened, at random times: services open together."""

@@ -203,8 +203,9 @@ class _Reading:
     def _parked(self, known: Logged, record: Parked | Resolved, stored: StoredRecord) -> None:
         """Apply an operator's record, which may only confirm the decision."""
         if isinstance(record, Parked):
-            known.parked = bool(record.code)
-            known.resolved -= {record.step}
+            if not record.is_wait:
+                known.parked = bool(record.code)
+                known.resolved -= {record.step}
             return
         if record.decision is not known.decision:
             self._illegal(

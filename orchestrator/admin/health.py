@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
+REFUSAL_SHOWN_MS = 60_000
 # The audit lists older losses too
 LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
@@ -257,6 +258,38 @@ def overdue(observed: Observed) -> Iterator[Advice]:
         )
 
 
+def refusals(observed: Observed) -> Iterator[Advice]:
+    """Report sagas for which a shard has no room, and submits that were refused lately."""
+    overloaded: dict[str, str] = {}
+    latest: dict[str, tuple[int, str]] = {}
+    counts = Counter[str]()
+    for actor in observed.actors:
+        overloaded |= actor.get("overloaded") or {}
+        for code, (count, at_ms, message) in (actor.get("refusals") or {}).items():
+            counts[code] += count
+            latest[code] = max(latest.get(code, (0, "")), (at_ms, message))
+    for saga, why in sorted(overloaded.items()):
+        yield Advice(
+            Severity.WARN,
+            f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
+            _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
+        )
+    for code, (at_ms, message) in sorted(latest.items()):
+        is_reported = code == ErrorCode.OVERLOADED and overloaded
+        if (
+            code in _REFUSAL_REMEDIES
+            and observed.now_ms - at_ms < REFUSAL_SHOWN_MS
+            and not is_reported
+        ):
+            yield Advice(
+                Severity.WARN,
+                f"{counts[code]} submits were refused with {code} since the shards started, the "
+                f"last one {max(observed.now_ms - at_ms, 0) // 1_000} s ago"
+                + (f": {redact(message)}" if message else ""),
+                _REFUSAL_REMEDIES[code],
+            )
+
+
 def recovering(observed: Observed) -> Iterator[Advice]:
     """Report actors that are not ready yet."""
     for actor in _in_state(observed, "recovering"):
@@ -346,6 +379,7 @@ RULES = (
     full_disk,
     breakers,
     overdue,
+    refusals,
     recovering,
     parked,
     in_doubt,
@@ -354,6 +388,13 @@ RULES = (
     paused,
     unauthenticated,
 )
+# Refusals that callers have not caused, and that may be over when somebody looks
+_REFUSAL_REMEDIES: dict[str, str] = {
+    ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
+    "top`, or raise open_transactions_max",
+    ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
+    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has room",
+}
 # What to do about a parked step, by its code.
 _REMEDIES: dict[str, str] = {
     ErrorCode.SERVICE_UNAVAILABLE: "fix the service; the step is retried automatically",

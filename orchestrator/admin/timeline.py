@@ -113,6 +113,7 @@ class Timeline(msgspec.Struct, frozen=True):
         decision: COMMIT, ABORT, or "" while it is undecided.
         code: why it aborted; with message, service, step and attempts.
         parked: steps that need an operator.
+        waiting: steps whose service has answered `NotYet`.
         notes: what could not be read.
         trace_id: of the distributed trace it belongs to, 32 hexadecimal digits; "" = none.
         sampled: whether the trace is recorded.
@@ -142,6 +143,7 @@ class Timeline(msgspec.Struct, frozen=True):
     notes: list[str]
     trace_id: str = ""
     sampled: bool = False
+    waiting: list[Parked] = []
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`; every event also has its time as ISO 8601 in UTC."""
@@ -150,6 +152,10 @@ class Timeline(msgspec.Struct, frozen=True):
         plain["parked"] = [
             {"step": one.step, "code": one.code, "message": redact(one.message), "at_ms": one.at_ms}
             for one in self.parked
+        ]
+        plain["waiting"] = [
+            {"step": one.step, "reason": redact(one.message), "since_ms": one.at_ms}
+            for one in self.waiting
         ]
         return plain
 
@@ -185,6 +191,13 @@ class Timeline(msgspec.Struct, frozen=True):
             heading.append(
                 f"\nparked: step {one.step} {one.code}: {redact(one.message)}", style="bold yellow"
             )
+        for one in self.waiting:
+            waited = format_duration(max(now_ms - one.at_ms, 0))
+            heading.append(
+                f"\nwaiting: step {one.step} since {iso(one.at_ms)} ({waited}): "
+                f"{redact(one.message)}",
+                style="cyan",
+            )
         return heading
 
     def _took(self, now_ms: int) -> str:
@@ -199,7 +212,7 @@ class Timeline(msgspec.Struct, frozen=True):
             else "not ended yet"
         )
         recovered = (
-            f", {self.recoveries} recoveries without progress" if self.recoveries > 1 else ""
+            f", {self.recoveries} shard crashes without progress" if self.recoveries > 1 else ""
         )
         return f"{decided}, {ended}{recovered}"
 
@@ -275,6 +288,7 @@ def join_timeline(
         notes=list(notes),
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
+        waiting=list(stored.waits),
     )
 
 
@@ -303,7 +317,7 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
             ),
         )
     elif isinstance(record, Parked):
-        what = "parked" if record.code else "acknowledged"
+        what = record.event if record.code or record.is_wait else "acknowledged"
         yield (
             _DECIDED_RANK + 1,
             TimelineEvent(

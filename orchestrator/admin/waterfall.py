@@ -309,11 +309,9 @@ class Waterfall:
         )
         done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
         done = f"+{format_duration(done_ms - began_ms)}" if done_ms else ""
-        state = " ".join(
-            filter(
-                None, (step.state or "-", step.code, "parked" if self._is_parked(step.step) else "")
-            )
-        )
+        waits = any(one.step == step.step for one in self._view.waiting)
+        mark = "parked" if self._is_parked(step.step) else "waiting" if waits else ""
+        state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
         return [
             Text(f"+{format_duration(step.prepared_ms - began_ms)}" if voted else ""),
             Text(done),

@@ -18,6 +18,8 @@ from raytx.orchestrator.cli.output import complete_commands, print_result, repor
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.queries import Waiting
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -55,6 +57,7 @@ def status(
             "deployment": output.deployment_json(record, place.data),
             "healthy": is_healthy(observed, advice),
             "open": None if observed.unreadable else observed.backlog.open,
+            "waiting": [one._asdict() for one in observed.backlog.waiting],
             "paused": _pauses_json(place) if observed.paused else [],
             "losses": [one._asdict() for one in observed.losses],
             "code": {"digest": record.code, "changed": changed},
@@ -67,6 +70,7 @@ def status(
             output.actors_table(actors),
             "",
             f"{'?' if observed.unreadable else observed.backlog.open} open transactions",
+            *map(_waiting_text, observed.backlog.waiting),
             advice_text(advice),
         )
         print_result(result, text, as_json=as_json)
@@ -98,6 +102,13 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
             Text(complete_commands(one.do)),
         )
     return table
+
+
+def _waiting_text(waiting: Waiting) -> Text:
+    return Text(
+        f"{waiting.transactions} waiting at {waiting.service}, step {waiting.step}; the oldest "
+        f"since {iso(waiting.since_ms)}: {waiting.reason}"
+    )
 
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:

@@ -24,6 +24,7 @@ _PAGES = {
     "restarting": "/services",
     "breakers": "/services",
     "in_doubt": "/services",
+    "refusals": "/shards",
     "full_disk": "/shards",
     "parked": "/parked",
     "overdue": "/transactions?state=preparing",

@@ -74,6 +74,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # Bound once: see `two_phase_commit`
 _STORED, _FENCED = AppendStatus.STORED, AppendStatus.FENCED
+_SHARD_IS_FULL = "the shard admits no more open transactions"
 
 
 class Coordinator:
@@ -243,7 +244,8 @@ class Coordinator:
         """Answer participants that hold prepared rows and have heard no decision.
 
         A row gets its commit or rollback if the transaction is decided, and nothing otherwise. It
-        gets nothing either while another step has to be rolled back first.
+        gets nothing either while another step has to be rolled back first. If the transaction
+        waits on `NotYet`, the row gets an empty prepare, which says that it is not in doubt.
 
         Returns:
             The commands to send, and the inquiries about transactions that are not open here: look
@@ -255,6 +257,8 @@ class Coordinator:
             txn = self._open.by_id.get(inquiry.transaction)
             if txn is None:
                 absent.append(inquiry)
+            elif txn.decided is None and txn.is_waiting:
+                commands.append(Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, ""))
             elif txn.decided is not None and txn.may_finish(inquiry.step):
                 commands.append(self.command_for(inquiry, txn.decided.decision))
         return commands, absent
@@ -367,20 +371,22 @@ class Coordinator:
 
         One that needs a service which is down is not among them: that is refused with another code.
         """
-        flow_control, full = self._protocol.flow_control, len(self._open) >= self._open_max
-        if not full and not flow_control.may_find_overload(self._waiting_max, self._outside_max):
+        return {saga: admission.retry_after_ms(len(self._open)) for saga in self.overloaded}
+
+    @property
+    def overloaded(self) -> dict[str, str]:
+        """The sagas that are refused as overloaded, with the reason."""
+        flow_control = self._protocol.flow_control
+        if len(self._open) >= self._open_max:
+            return dict.fromkeys(self._services, _SHARD_IS_FULL)
+        if not self._open.waiting and not flow_control.may_find_overload(
+            self._waiting_max, self._outside_max
+        ):
             return {}
         return {
-            saga: admission.retry_after_ms(len(self._open))
-            for saga in self._services
-            if full
-            or (
-                self._overload_of(saga)
-                and not (
-                    flow_control.open_breakers
-                    and flow_control.is_down(self._prepare_services[saga])
-                )
-            )
+            saga: overload.why
+            for saga, services in self._prepare_services.items()
+            if (overload := self._overload_of(saga)) and not flow_control.is_down(services)
         }
 
     def _start_call(self, now_ms: int) -> Effects:
@@ -422,7 +428,7 @@ class Coordinator:
             self._overloads[request.saga] = self._overload_of(request.saga)
         overload = self._overloads[request.saga]
         if overload is not None or len(self._open) >= self._open_max:
-            service, why = overload or ("", "the shard admits no more open transactions")
+            service, why = overload or ("", _SHARD_IS_FULL)
             return rejection(
                 caller,
                 ErrorCode.OVERLOADED,
@@ -465,7 +471,9 @@ class Coordinator:
         return None
 
     def _overload_of(self, saga: str) -> Overload | None:
-        """The service that keeps new transactions of this saga out, since too many wait for it."""
+        """Why new transactions of this saga are refused: too many of them, or of others, wait."""
+        if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
+            return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
         return self._protocol.flow_control.find_overload(
             self._operations.get(saga, ()), self._waiting_max, self._outside_max
         )

@@ -77,7 +77,7 @@ class FlowControl:
     many steps wait; a timeout that follows its answer times, since repeating a message to a slow
     service makes it slower; a retry budget; and a circuit breaker. Steps whose service waits for a
     call to the outside are counted separately, by operation, and keep out only sagas that need that
-    operation.
+    operation. Steps that wait on `NotYet` are not counted, and have a retry budget of their own.
 
     Args:
         policy: the limits.
@@ -110,7 +110,7 @@ class FlowControl:
             load.budget.firsts += 1
         if progress.parked:
             return policy.backoff_ms_max
-        if not progress.awaits_service and not progress.awaits_outside:
+        if not (progress.awaits_service or progress.awaits_outside or progress.waits):
             progress.awaits_service = True
             load.waiting += 1
         slow_ms = load.answer_ms * SLOW_FACTOR
@@ -131,7 +131,7 @@ class FlowControl:
         if attempt == 1 and not progress.outside_calls:
             load.answer_ms += (took_ms - load.answer_ms) / 8
         elif attempt == progress.attempt:
-            load.budget.answered()
+            (load.poll_budget if progress.waits else load.budget).answered()
         if load.breaker.has_failures:
             self._tell_breaker(load, progress, now_ms)
         if progress.awaits_service:
@@ -159,7 +159,9 @@ class FlowControl:
         """
         load = self._load_of(progress)
         self._tell_breaker(load, progress, now_ms)
-        if outside_call:
+        if progress.waits:
+            self.stop_waiting(progress)
+        elif outside_call:
             self._wait_outside(load, progress)
 
     def on_not_serving(
@@ -186,7 +188,8 @@ class FlowControl:
 
     def may_repeat(self, progress: StepProgress, now_ms: int) -> bool:
         """Whether the retry budget of the step's service allows a repeat; if so, it is used up."""
-        return self._load_of(progress).budget.take(now_ms)
+        load = self._load_of(progress)
+        return (load.poll_budget if progress.waits else load.budget).take(now_ms)
 
     def breaker_wait_ms(self, transaction: str, progress: StepProgress, now_ms: int) -> int:
         """How long the breaker of the step's service holds the message back; 0: send it now."""
@@ -262,6 +265,7 @@ class FlowControl:
             policy = self._policy
             found = self._services[name] = ServiceLoad(
                 RetryBudget(policy.repeats_per_s, policy.repeats_percent),
+                RetryBudget(policy.repeats_per_s),
                 Breaker(policy.breaker, lambda breaker, why: self._on_change(name, breaker, why)),
             )
         progress.load = found
@@ -310,11 +314,12 @@ class ServiceLoad:
         "breaker",
         "budget",
         "finished",
+        "poll_budget",
         "prepared",
         "waiting",
     )
 
-    def __init__(self, budget: RetryBudget, breaker: Breaker) -> None:
+    def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
         # By step: ms from the first attempt of its prepare to the vote
         self.prepared: dict[str, Histogram] = {}
         # The same for commit, rollback and perform
@@ -325,7 +330,7 @@ class ServiceLoad:
         self.awaiting_outside: Counter[str] = Counter()
         # Moving average of the time to answer a first attempt
         self.answer_ms = 0.0
-        self.budget = budget
+        self.budget, self.poll_budget = budget, poll_budget
         self.breaker = breaker
 
 

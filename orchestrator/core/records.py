@@ -72,7 +72,12 @@ class Ended(Wire, frozen=True, tag="ended"):
 
 
 class Parked(Wire, frozen=True, tag="parked"):
-    """A step needs an operator and is repeated slowly. An empty code ends that."""
+    """A step needs an operator and is repeated slowly. An empty code ends that.
+
+    With `is_wait`, the step needs no operator: its service has answered `NotYet` since `at_ms`, for
+    the reason in `message`, and an empty message ends that. The code of a wait is empty, so
+    releases that do not know waits read it as a step that is not parked.
+    """
 
     transaction: str
     # Empty: the whole transaction
@@ -81,6 +86,14 @@ class Parked(Wire, frozen=True, tag="parked"):
     message: str
     at_ms: int
     service: str = ""
+    is_wait: bool = False
+
+    @property
+    def event(self) -> str:
+        """What has happened to the step, for people."""
+        if self.is_wait:
+            return "waiting" if self.message else "wait over"
+        return "parked" if self.code else "unparked"
 
 
 class CancelledKey(Wire, frozen=True, tag="cancelled_key"):
@@ -134,6 +147,8 @@ class StoredTransaction(Wire, frozen=True):
     recoveries: int = 0
     # Only those whose ledger does not agree yet
     resolved: list[Resolved] = []  # noqa: RUF012
+    # The latest record of each step that waits
+    waits: list[Parked] = []  # noqa: RUF012
 
 
 class AppendStatus(IntEnum):

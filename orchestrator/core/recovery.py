@@ -40,6 +40,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.saga import Saga, steps_of
 from raytx.orchestrator.core.transaction import OpenTransactions, Phase, Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.waiting import is_confirmed, restore_waits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # How long an undecided suspect is tried alone at most
@@ -168,7 +169,9 @@ class Recovery:
         if self._trial is None:
             return
         txn, now_ms = self._trial.txn, self._protocol.now_ms
-        is_over = self._trial_ends_ms and (txn.decided is not None or now_ms >= self._trial_ends_ms)
+        is_over = self._trial_ends_ms and (
+            txn.decided is not None or is_confirmed(txn) or now_ms >= self._trial_ends_ms
+        )
         if is_over or not self._is_open(txn):
             self._end_trial(txn)
         elif self._trial_ends_ms:
@@ -213,7 +216,8 @@ class Recovery:
         """Open a stored transaction, and quarantine it if its shard crashed during its trial."""
         txn = self._transaction_of(stored)
         self._open.add(txn)
-        if txn.may_be_parked:
+        restore_waits(txn, stored, self._protocol.now_ms)
+        if txn.may_be_parked or txn.waits:
             self._open.update_slot(txn)
         mark = next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
         # The mark is a record, so `recoveries` counts the crashes since the trial began

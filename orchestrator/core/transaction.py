@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 NEVER_MS = 1 << 62
 NOT_DECODED = object()
-# So many parked transactions count as one open transaction at admission
+# So many parked or waiting transactions count as one open transaction at admission
 PARKED_PER_SLOT = 8
 
 
@@ -120,6 +120,8 @@ class Transaction(msgspec.Struct, eq=False):
     unsettled: int = 0
     # Their names, where the saga is not deployed and `steps` is empty
     resolved_steps: frozenset[str] = frozenset()
+    # By step: see `waiting`
+    waits: dict[str, Wait] = {}
 
     def __post_init__(self) -> None:
         self.id = self.begun.transaction
@@ -193,6 +195,14 @@ class Transaction(msgspec.Struct, eq=False):
         )
 
     @property
+    def is_waiting(self) -> bool:
+        """Whether a step waits on `NotYet`, and no other step has a message under way."""
+        return bool(self.waits) and all(
+            p.waits or p.parked or p.phase not in (Phase.SENT, Phase.FINISHING)
+            for p in self.steps.values()
+        )
+
+    @property
     def results_known(self) -> bool:
         """Whether the outcome of a commit can be reported: every result is known or parked."""
         return not self.votes_missing or all(
@@ -239,6 +249,10 @@ class StepProgress(msgspec.Struct, eq=False):
     outside_calls: int = 0
     # Tries before those calls
     earlier_tries: int = 0
+    # Its service's latest answer was `NotYet`
+    waits: bool = False
+    # Attempts that were answered with `NotYet`; they do not count towards `attempts_max`
+    polls: int = 0
 
     @property
     def tries(self) -> int:
@@ -246,21 +260,36 @@ class StepProgress(msgspec.Struct, eq=False):
         return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
 
 
+class Wait(msgspec.Struct, eq=False):
+    """Since when, in Unix ms, and why a step waits, and what the log has of that."""
+
+    since_ms: int
+    reason: str = ""
+    recorded_reason: str = ""
+    # None: it has to be recorded
+    recorded_ms: int | None = None
+
+
 class OpenTransactions:
     """The open transactions of a shard by id and by key, and the epochs of its partitions.
 
-    The length is the number of slots that admission counts. A parked transaction takes an eighth
-    of a slot: it must not keep new transactions out, and memory stays bounded.
+    The length is the number of slots that admission counts. A parked or waiting transaction takes
+    an eighth of a slot: it must not keep new transactions out, and memory stays bounded.
+
+    Attributes:
+        waiting: ids of the waiting transactions, by saga.
     """
 
     def __init__(self) -> None:
         self.epochs: dict[int, int] = {}
         self.by_id: dict[str, Transaction] = {}
         self.by_key: dict[str, Transaction] = {}
-        self._parked: set[str] = set()
+        self.waiting: dict[str, set[str]] = {}
+        # Parked or waiting
+        self._idle: set[str] = set()
 
     def __len__(self) -> int:
-        return len(self.by_id) - len(self._parked) + len(self._parked) // PARKED_PER_SLOT
+        return len(self.by_id) - len(self._idle) + len(self._idle) // PARKED_PER_SLOT
 
     def add(self, txn: Transaction) -> None:
         """Add a transaction."""
@@ -269,16 +298,33 @@ class OpenTransactions:
     def forget(self, txn: Transaction) -> None:
         """Remove a transaction, if it is there."""
         self.by_id.pop(txn.id, None)
-        self._parked.discard(txn.id)
+        if txn.id in self._idle:
+            self.update_slot(txn)
         if self.by_key.get(txn.begun.key) is txn:
             del self.by_key[txn.begun.key]
 
     def update_slot(self, txn: Transaction) -> None:
-        """Compute again whether a transaction takes a whole slot or is parked."""
-        if txn.is_parked and txn.id in self.by_id:
-            self._parked.add(txn.id)
+        """Compute again whether a transaction takes a whole slot or is idle."""
+        is_open, saga = txn.id in self.by_id, txn.begun.saga
+        is_waiting = is_open and txn.is_waiting
+        if is_waiting or (is_open and txn.is_parked):
+            self._idle.add(txn.id)
         else:
-            self._parked.discard(txn.id)
+            self._idle.discard(txn.id)
+        if is_waiting:
+            self.waiting.setdefault(saga, set()).add(txn.id)
+        elif saga in self.waiting:
+            self.waiting[saga].discard(txn.id)
+            if not self.waiting[saga]:
+                del self.waiting[saga]
+
+    def crowding(self, slots_max: int) -> dict[str, int]:
+        """The sagas with most of the waiting transactions, once all of those fill so many slots."""
+        counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
+        total = sum(counts.values())
+        if total < slots_max * PARKED_PER_SLOT:
+            return {}
+        return {saga: count for saga, count in counts.items() if count * len(counts) >= total}
 
     def find(self, key: str, transaction: str) -> Transaction | None:
         """The transaction with this id or, if the id is empty, with this key."""

@@ -15,7 +15,7 @@ from raytx.orchestrator.core.flow_control import FlowControl, FlowControlPolicy
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
-from raytx.orchestrator.core.saga import BuilderError, RollbackOrder
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, RollbackOrder
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -31,6 +31,7 @@ from raytx.orchestrator.core.transaction import (
     pending_kind,
     unknown_results,
 )
+from raytx.orchestrator.core.waiting import note_wait, review_waits
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.limits import clipped
 
@@ -119,6 +120,8 @@ class TwoPhaseCommit:
             self._on_vote(txn, progress, reply)
         elif progress.phase is _FINISHING:
             self._on_finish_reply(txn, progress, reply)
+        if txn.waits:
+            self._review_waits(txn)
 
     def decide_abort(
         self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
@@ -177,6 +180,8 @@ class TwoPhaseCommit:
                 code=decided.code,
                 message=decided.message,
             )
+        if txn.waits:
+            self._review_waits(txn)
         self.finish(txn)
 
     def finish(self, txn: Transaction) -> None:
@@ -270,6 +275,8 @@ class TwoPhaseCommit:
             # No step is due while a decision is on its way
             if progress.due_ms <= self.now_ms:
                 self.retry_step(txn, progress)
+        if txn.waits:
+            self._review_waits(txn)
         self._rearm(txn)
 
     def retry_step(
@@ -290,7 +297,7 @@ class TwoPhaseCommit:
             self.flow_control.on_timeout(txn.id, progress, self.now_ms)
         if progress.phase is Phase.SENT:
             if (unanswered or progress.working) and progress.step.prepare_retry.exhausted(
-                progress.attempt
+                progress.attempt - progress.polls
             ):
                 self._abort_unavailable(txn, progress)
             elif not self._postponed(txn, progress):
@@ -299,7 +306,7 @@ class TwoPhaseCommit:
             if (
                 not by_operator
                 and not progress.parked
-                and progress.step.finish_retry.exhausted(progress.attempt)
+                and progress.step.finish_retry.exhausted(progress.attempt - progress.polls)
             ):
                 self._park(
                     txn,
@@ -331,6 +338,10 @@ class TwoPhaseCommit:
             due_ms = min(due_ms, txn.deadline_ms)
         if due_ms < NEVER_MS:
             self.arm(txn, due_ms)
+
+    def _review_waits(self, txn: Transaction) -> None:
+        self.effects.records += review_waits(txn, self.now_ms)
+        self._open.update_slot(txn)
 
     def _on_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if txn.state is not _PREPARING or txn.deciding is not None:
@@ -372,7 +383,7 @@ class TwoPhaseCommit:
         progress.error_code = reply.code if failed else ""
         progress.error_message = reply.message
         self._log_step(txn, "retry", "DEBUG", progress, reply)
-        if failed and policy.exhausted(progress.attempt):
+        if failed and policy.exhausted(progress.attempt - progress.polls):
             self._abort_unavailable(txn, progress)
             return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
@@ -400,6 +411,8 @@ class TwoPhaseCommit:
         waits = f" while step {first.step.name!r} waited for {first.step.service}" if first else ""
         if first and first.outside_calls:
             waits += f", which waited for an answer from outside (calls: {first.outside_calls})"
+        elif first and first.waits:
+            waits += f": {txn.waits[first.step.name].reason}"
         self.decide_abort(
             txn, ErrorCode.TIMEOUT, f"not decided within {txn.begun.duration_ms} ms{waits}", first
         )
@@ -448,8 +461,11 @@ class TwoPhaseCommit:
         self._log_step(txn, "retry", "DEBUG", progress, reply)
         # A perform, or a commit at a provider outside. An operator has to look at it
         refused = reply.status is Status.NO
-        if not progress.parked and (refused or policy.exhausted(progress.attempt)):
+        if refused or policy.exhausted(progress.attempt - progress.polls):
             self._park(txn, progress, reply.code, reply.message)
+        elif progress.waits and self.now_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX:
+            # It has no deadline, and would keep the log from forgetting anything
+            self._park(txn, progress, ErrorCode.TIMEOUT, f"has waited for a day: {reply.message}")
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
             delay_ms = policy.backoff_ms_max
@@ -493,8 +509,13 @@ class TwoPhaseCommit:
         progress.earlier_tries, progress.outside_calls = progress.tries, 0
         if reply.status is Status.NOT_SERVING:
             self.flow_control.on_not_serving(txn.id, progress, reply.code, self.now_ms)
-        else:
-            self.flow_control.on_transient(progress, self.now_ms, outside_call=reply.calls > 0)
+            return
+        progress.waits = False
+        # A commit or rollback has to succeed: if it cannot be done yet, it is parked in the end
+        may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
+        if reply.status is Status.NOT_YET and may_wait:
+            note_wait(txn, progress, reply.message, self.now_ms)
+        self.flow_control.on_transient(progress, self.now_ms, outside_call=reply.calls > 0)
 
     def _on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """The service works on the step: repeat the message only if a call to the outside hangs."""
@@ -587,7 +608,7 @@ class TwoPhaseCommit:
         """Send the first commit, rollback or perform of a step."""
         progress.phase, progress.kind, progress.request = _FINISHING, kind, request
         progress.attempt = progress.answered_attempt = 0
-        progress.outside_calls = progress.earlier_tries = 0
+        progress.outside_calls = progress.earlier_tries = progress.polls = 0
         if not self.flow_control.open_breakers or not self._blocked_by_breaker(txn, progress):
             self._send(txn, progress)
 

@@ -193,16 +193,23 @@ class Shard(Actor):
         return msgspec.msgpack.encode(self._core.open_count)
 
     async def status(self) -> bytes:
-        """Return role, name, state, open transactions, metrics and circuit breakers as msgpack."""
-        epoch, detail, breakers = 0, {"open": 0}, {}
+        """Return role, state, open transactions, metrics, breakers and refusals as msgpack."""
+        epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
             detail = {"open": self._core.open_count}
             if (draining_ms := self._core.drain_until_ms - self._now_ms()) > 0:
                 detail["draining_ms"] = draining_ms
             breakers = {name: report._asdict() for name, report in self._core.breakers.items()}
+            overloaded = self._core.overloaded
         return self._status(
-            "orchestrator", epoch=epoch, restarts=self._restarts, detail=detail, breakers=breakers
+            "orchestrator",
+            epoch=epoch,
+            restarts=self._restarts,
+            detail=detail,
+            breakers=breakers,
+            overloaded=overloaded,
+            refusals=self._meter.refusals,
         )
 
     async def _recover(self) -> None:
@@ -360,7 +367,9 @@ class Shard(Actor):
         for reply_to, outcome in outcomes:
             by_peer.setdefault(reply_to.peer, []).append(outcome)
             if outcome.status is _REJECTED:
-                self._meter.rejected(outcome.code)
+                # Other refusals may quote the caller's input
+                why = outcome.message if outcome.retry_after_ms else ""
+                self._meter.rejected(outcome.code, why, self._now_ms())
             if debug:
                 log_event(
                     "outcome",

@@ -36,6 +36,8 @@ class ShardMeter:
 
     Attributes:
         fenced: how often a service or the log refused this shard's epoch.
+        refusals: by code, how many requests were refused, and the time (Unix ms) and message of the
+            last one.
     """
 
     def __init__(self, refused: Mapping[str, int]) -> None:
@@ -43,7 +45,7 @@ class ShardMeter:
         self.since_ms = time.time_ns() // 1_000_000
         self.fenced = 0
         self._noticed: dict[tuple[str, str, str], int] = {}
-        self._rejected: dict[str, int] = {}
+        self.refusals: dict[str, tuple[int, int, str]] = {}
 
     def notice(self, notice: LogEvent) -> None:
         """Count an event that the core reported."""
@@ -54,9 +56,9 @@ class ShardMeter:
         """Count that a service stopped answering."""
         self._count("service_lost", service, "")
 
-    def rejected(self, code: str) -> None:
+    def rejected(self, code: str, message: str, now_ms: int) -> None:
         """Count a request that was refused before anything was begun."""
-        self._rejected[code] = self._rejected.get(code, 0) + 1
+        self.refusals[code] = self.refusals.get(code, (0,))[0] + 1, now_ms, message
 
     def figures(
         self,
@@ -92,7 +94,7 @@ class ShardMeter:
 
     def _events(self, figures: MetricsSnapshot) -> None:
         figures.value("fenced", self.fenced)
-        for code, count in self._rejected.items():
+        for code, (count, *_) in self.refusals.items():
             figures.value("rejected", count, code=code)
         by_service: dict[tuple[str, str], int] = {}
         for (event, service, code), count in self._noticed.items():

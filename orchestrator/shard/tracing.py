@@ -317,9 +317,7 @@ class ShardSpans:
             return
         if isinstance(record, Parked):
             where = traced.steps.get(record.step, traced.root)
-            where.happened(
-                "parked" if record.code else "unparked", now_ns, code=record.code, step=record.step
-            )
+            where.happened(record.event, now_ns, code=record.code, step=record.step)
         elif isinstance(record, Ended):
             del self.open[record.transaction]
             self._write(traced, now_ns)

@@ -115,10 +115,15 @@ def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction
             )
         )
     resolved = load_resolved(sql, transactions)
-    if not resolved:
+    waits = load_waits(sql, [one.begun.transaction for one in found if not one.ended_ms])
+    if not resolved and not waits:
         return found
     return [
-        msgspec.structs.replace(one, resolved=resolved.get(one.begun.transaction, []))
+        msgspec.structs.replace(
+            one,
+            resolved=resolved.get(one.begun.transaction, []),
+            waits=waits.get(one.begun.transaction, []),
+        )
         for one in found
     ]
 
@@ -136,12 +141,30 @@ def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
     for _, data in parking_rows(sql, transaction):
         record = decode_record(data).record
         assert isinstance(record, (Parked, Resolved, Act))
-        if isinstance(record, Act):
+        if isinstance(record, Act) or (isinstance(record, Parked) and record.is_wait):
             continue
         parked.pop(record.step, None)
         if isinstance(record, Parked) and record.code:
             parked[record.step] = record
     return parked
+
+
+def load_waits(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Parked]]:
+    """By open transaction, the latest record of each step that waits on `NotYet`."""
+    if not transactions:
+        return {}
+    rows = sql.rows_in(
+        "SELECT p.sequence, r.data FROM parkings p JOIN records r ON r.sequence = p.sequence "
+        "WHERE p.txn IN",
+        transactions,
+    )
+    waits: dict[str, list[Parked]] = {}
+    for _, data in sorted(rows):
+        record = decode_record(data).record
+        if isinstance(record, Parked) and record.is_wait:
+            others = [one for one in waits.get(record.transaction, []) if one.step != record.step]
+            waits[record.transaction] = [*others, record] if record.message else others
+    return waits
 
 
 def parking_rows(sql: Sql, transaction: str) -> list[tuple[int, bytes]]:

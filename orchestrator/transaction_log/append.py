@@ -215,13 +215,17 @@ class Batch:
         return STORED
 
     def _park(self, record: Parked) -> AppendResult:
-        """Park a step, or release it where the record has no code."""
+        """Park a step, release it where the record has no code, or note that it waits."""
         transaction = self._open.get(record.transaction)
+        if record.is_wait and transaction is not None:
+            self._store_parking(transaction, record)
+            return STORED
         unsettled = transaction or self._unsettled.get(record.transaction)
         if (
             unsettled is not None
             and unsettled.resolved is not None
             and record.step in unsettled.resolved
+            and not record.is_wait
         ):
             return self._resolved_step(unsettled, record)
         if transaction is None:

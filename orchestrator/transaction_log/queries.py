@@ -28,10 +28,12 @@ from raytx.orchestrator.storage.log_rows import (
     code_term,
     index_terms,
     load_parked,
+    load_waits,
     saga_term,
     service_term,
 )
 from raytx.orchestrator.storage.tables import Snapshot, Sql
+from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -73,12 +75,7 @@ OVERDUE_MS = 10_000
 UNFINISHED_MS = 60_000
 # The steps of at most so many parked transactions are counted.
 PARKED_MAX = 1_000
-_COUNTS = """
-SELECT COUNT(*),
-    COUNT(CASE WHEN decided_ms = 0 AND deadline_ms < ? AND parked = 0 THEN 1 END),
-    COUNT(CASE WHEN decided_ms > 0 AND decided_ms < ? AND parked = 0 THEN 1 END),
-    MIN(CASE WHEN decided_ms > 0 AND parked = 0 THEN decided_ms END)
-FROM transactions WHERE ended_sequence = 0"""
+_OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE ended_sequence = 0"
 
 
 class TransactionQuery(msgspec.Struct, frozen=True):
@@ -139,16 +136,28 @@ class TransactionSummary(msgspec.Struct, frozen=True):
     parked_steps: list[Parked] = []
 
 
+class Waiting(NamedTuple):
+    """The transactions that wait at one step: how many, and the one that has waited longest."""
+
+    service: str
+    step: str
+    transactions: int
+    transaction: str
+    since_ms: int
+    reason: str
+
+
 class Backlog(NamedTuple):
     """What is open in a log.
 
     Attributes:
         open: transactions that have not ended.
         overdue: those undecided and not parked more than `OVERDUE_MS` after their deadline.
-        unfinished: those decided more than `UNFINISHED_MS` ago, and not parked.
+        unfinished: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting.
         oldest_unfinished_ms: time since the oldest decision among them.
         parked: number of parked steps by (service, code).
         parked_more: whether there are more parked transactions than were counted.
+        waiting: the steps that wait on `NotYet`, those that have waited longest first.
     """
 
     open: int = 0
@@ -157,6 +166,7 @@ class Backlog(NamedTuple):
     oldest_unfinished_ms: int = 0
     parked: Mapping[tuple[str, str], int] = {}
     parked_more: bool = False
+    waiting: Sequence[Waiting] = ()
 
 
 NO_BACKLOG = Backlog()
@@ -242,19 +252,36 @@ def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
         sql: reads the log.
         now_ms: Unix ms.
     """
-    (found,) = sql.rows(_COUNTS, (now_ms - OVERDUE_MS, now_ms - UNFINISHED_MS))
-    count, overdue, unfinished, oldest_ms = found
+    rows = sql.rows(_OPEN)
+    waits = load_waits(sql, [txn for txn, *_ in rows])
+    overdue, unfinished_ms = 0, []
+    for txn, deadline_ms, decided_ms, is_parked in rows:
+        if not is_parked and not decided_ms:
+            overdue += deadline_ms < now_ms - OVERDUE_MS
+        elif not is_parked and decided_ms < now_ms - UNFINISHED_MS and not waits.get(txn):
+            unfinished_ms.append(now_ms - decided_ms)
     parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
     by_cause = Counter(
         (step.service, step.code) for one in parked[:PARKED_MAX] for step in one.parked_steps
     )
     return Backlog(
-        count,
+        len(rows),
         overdue,
-        unfinished,
-        max(now_ms - oldest_ms, 0) if unfinished else 0,
+        len(unfinished_ms),
+        max(unfinished_ms, default=0),
         by_cause,
         len(parked) > PARKED_MAX,
+        _by_step([record for records in waits.values() for record in records]),
+    )
+
+
+def _by_step(waits: list[Parked]) -> tuple[Waiting, ...]:
+    steps: dict[tuple[str, str], list[Parked]] = {}
+    for record in sorted(waits, key=lambda record: record.at_ms):
+        steps.setdefault((record.service, record.step), []).append(record)
+    return tuple(
+        Waiting(*step, 1 + len(others), oldest.transaction, oldest.at_ms, redact(oldest.message))
+        for step, (oldest, *others) in steps.items()
     )
 
 

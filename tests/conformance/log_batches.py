@@ -274,6 +274,7 @@ class Records:
         rng, at_ms, decided = self._rng, self._time_ms(), self._decided(txn)
         steps, text = rng.choices(STEPS, k=2), rng.choice(TEXTS)
         return [
+            *(Parked(txn, step, "", rng.choice(["", text]), at_ms, step, True) for step in steps),
             decided,
             *(Parked(txn, step, rng.choice(CODES), text, at_ms, step) for step in steps),
             Act(txn, rng.choice([ActKind.RETRY, ActKind.CANCEL]), "who", "\0", START_MS),

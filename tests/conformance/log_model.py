@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.ids import began_ms_of, epoch_of, oldest_id, partition_of
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import (
@@ -44,6 +46,7 @@ class Entry:
     recoveries: int = 0
     progress: bool = True
     resolved: dict[str, Resolved] = field(default_factory=dict)
+    waits: dict[str, Parked] = field(default_factory=dict)
 
     @property
     def unsettled(self) -> bool:
@@ -159,6 +162,7 @@ class LogModel:
             list(entry.parked.values()),
             entry.recoveries,
             list(entry.resolved.values()),
+            [] if entry.ended else list(entry.waits.values()),
         )
 
     def _record(self, incarnation: str, epoch: int, record: Record) -> AppendResult:
@@ -182,6 +186,7 @@ class LogModel:
             )
         if (
             isinstance(record, Parked)
+            and not record.is_wait
             and record.step in entry.resolved
             and (not entry.ended or entry.unsettled)
         ):
@@ -200,6 +205,10 @@ class LogModel:
                 entry.decided, entry.progress = record, True
         elif isinstance(record, Ended):
             entry.ended, entry.parked = self._end_ms(record.at_ms), {}
+        elif record.is_wait:
+            entry.waits.pop(record.step, None)
+            entry.waits |= {record.step: record} if record.message else {}
+            entry.progress = True
         elif record.code != entry.codes.get(record.step, ""):
             entry.codes[record.step], entry.progress = record.code, True
             entry.parked.pop(record.step, None)
@@ -240,7 +249,7 @@ class LogModel:
         if bound == record.transaction:
             return AppendResult(AppendStatus.STORED)
         if bound is not None:
-            stored = self.stored(bound)
+            stored = self._bound(bound)
             fits = not record.fingerprint or stored.begun.fingerprint in {b"", record.fingerprint}
             return AppendResult(
                 AppendStatus.BOUND if fits else AppendStatus.CONFLICT, stored=stored
@@ -254,7 +263,7 @@ class LogModel:
     def _cancelled(self, record: CancelledKey) -> AppendResult:
         bound = self.keys.get(record.key)
         if bound is not None and bound != record.transaction:
-            return AppendResult(AppendStatus.BOUND, stored=self.stored(bound))
+            return AppendResult(AppendStatus.BOUND, stored=self._bound(bound))
         begun = Begun(
             record.transaction, record.key, b"", "", 0, b"", record.at_ms, record.at_ms, 0
         )
@@ -271,6 +280,10 @@ class LogModel:
             )
             entry.ended = self._end_ms(record.at_ms)
         return AppendResult(AppendStatus.STORED, entry.decided)
+
+    def _bound(self, txn: str) -> StoredTransaction:
+        """Without its waits: the shard that appends has the transaction open, and knows them."""
+        return replace(self.stored(txn), waits=[])
 
     def _end_ms(self, at_ms: int) -> int:
         """Return when retention begins: at the end, or now where that is more than a minute ago."""

@@ -127,12 +127,14 @@ class LogContents(Contents):
         if changes.parkings:
             self._write_steps(changes, records)
         for state, _, ended_ms, txn in changes.ended:
-            self._update(txn, state=_STATES[state], ended_ms=ended_ms, parked=[])
+            self._update(txn, state=_STATES[state], ended_ms=ended_ms, parked=[], waits=[])
 
     def _write_steps(self, changes: LogChanges, records: Mapping[int, Any]) -> None:
         for txn, sequence in changes.parkings:
             record = records[sequence]
-            if type(record) is not Act:
+            if type(record) is Parked and record.is_wait:
+                self._set_step(txn, "waits", record.step, [record] if record.message else [])
+            elif type(record) is not Act:
                 parks = type(record) is Parked and record.code
                 self._set_step(txn, "parked", record.step, [record] if parks else [])
         for txn, step, sequence, _ in sorted(changes.resolutions, key=lambda row: row[2]):

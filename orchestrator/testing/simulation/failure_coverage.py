@@ -313,7 +313,8 @@ class FailureCoverage:
     def settled(self, commands: Iterable[Command]) -> None:
         """Note commands that answer a service's question; the service does not acknowledge them."""
         for command in commands:
-            self._replied.pop((command.transaction, command.step), None)
+            if command.kind is not Kind.PREPARE:
+                self._replied.pop((command.transaction, command.step), None)
 
     def asks(self) -> None:
         """Note that a service asks about a step that is prepared but undecided."""

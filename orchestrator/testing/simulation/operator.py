@@ -47,7 +47,8 @@ class Operator:
         """Check appended records: no resolution contradicts the decision, and none is lost."""
         cluster = self._cluster
         for record, result in records:
-            if result.status is not AppendStatus.STORED:
+            is_wait = isinstance(record, Parked) and record.is_wait
+            if result.status is not AppendStatus.STORED or is_wait:
                 continue
             repeated = record in self._stored_parked
             if isinstance(record, Parked) and record.code:

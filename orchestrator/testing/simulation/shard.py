@@ -304,7 +304,7 @@ class SimulatedShard(SimulatedProcess):
 
     def _check_records(self, records: Sequence[Record]) -> None:
         for record in records:
-            if isinstance(record, Parked):
+            if isinstance(record, Parked) and not record.is_wait:
                 self.cluster.parked.add((record.transaction, record.step))
             elif (
                 isinstance(record, Decided)

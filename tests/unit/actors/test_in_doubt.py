@@ -60,3 +60,13 @@ def test_no_more_than_asked_for():
         doubts.refresh((f"t{number}", "s"), 0)
     assert len(doubts.due(100, 4)) == 4
     assert len(doubts.due(101, 100)) >= 6
+
+
+def test_a_step_whose_transaction_waits_is_not_in_doubt_until_its_shard_falls_silent() -> None:
+    tracker, keys = InDoubtTracker(100), [("t1", "a"), ("t2", "a")]
+    for key in keys:
+        tracker.refresh(key, 0)
+    assert tracker.answered(tracker.due(100, 10), {keys[0]}) == keys[1:]
+    assert tracker.in_doubt == 1
+    assert tracker.answered(tracker.due(100_000, 10), set()) == keys
+    assert tracker.in_doubt == 2

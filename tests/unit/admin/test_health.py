@@ -95,6 +95,18 @@ def test_without_problems_there_is_no_advice() -> None:
             "stuck, crashed, fatal",
         ),
         ({"without_reserve": ["services/payment.sqlite"]}, "bad", "E_DISK_FULL", "make room"),
+        (
+            {"actors": [actor("shard-0", overloaded={"order": "too many wait for payment"})]},
+            "warn",
+            "of order are refused (E_OVERLOADED): too many wait for payment",
+            "open_transactions_max",
+        ),
+        (
+            {"actors": [actor("shard-0", refusals={"E_OVERLOADED": [7, NOW_MS - 3_000, "full"]})]},
+            "warn",
+            "7 submits were refused with E_OVERLOADED since the shards started, the last one 3 s",
+            "same key",
+        ),
         ({"free_bytes": 500 << 20}, "warn", "only 500 MiB left", "make room"),
         (
             {"actors": [shard(payment="open", inventory="closed")]},
@@ -176,6 +188,11 @@ def test_every_rule_has_a_case_above() -> None:
         for rule in RULES
         if not any(list(rule(Observed(**values | case[0]))) for case in cases)
     ] == []
+
+
+def test_old_refusals_and_mistakes_of_callers_are_no_problem() -> None:
+    refusals = {"E_OVERLOADED": [7, NOW_MS - 60_000, "full"], "E_KEY_CONFLICT": [1, NOW_MS, ""]}
+    assert told(actors=[actor("shard-0", refusals=refusals)]) == []
 
 
 def test_every_code_of_raytx_that_parks_has_a_remedy_of_its_own() -> None:

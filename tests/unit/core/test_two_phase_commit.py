@@ -138,8 +138,7 @@ def test_not_yet_does_not_count_as_a_failure() -> None:
     assert again.attempt == 2
     effects = bench.reply(again, Status.NOT_YET)
     assert [n.event for n in effects.log_events] == ["retry"]
-    (decided,) = bench.tick(5_000).records
-    assert decided.code == "E_TIMEOUT"
+    assert codes(bench.tick(5_000)) == [("Decided", "E_TIMEOUT")]
 
 
 def test_not_yet_may_say_how_long_to_wait() -> None:
@@ -177,11 +176,8 @@ def test_attempts_of_a_prepare_can_be_limited() -> None:
     assert not waiting.reply(prepare, Status.NOT_YET).records
     for attempt in (2, 3):
         effects = waiting.tick(5_000)
-        assert (sent(effects), effects.records, effects.log_events) == (
-            [("a", "PREPARE", attempt)],
-            [],
-            [],
-        )
+        assert (sent(effects), effects.log_events) == ([("a", "PREPARE", attempt)], [])
+        assert [record.event for record in effects.records] == ["waiting"] * (attempt == 2)
         (prepare,) = commands(effects)
         assert not waiting.reply(prepare, Status.NOT_YET).records
 

@@ -1,0 +1,67 @@
+"""`show`, `status` and the console say that a step waits, since when and why."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+import pytest
+from typer.testing import CliRunner
+
+from raytx.loadgen.cli import cli
+from raytx.orchestrator.console.security import Access
+from raytx.orchestrator.core.records import Decided, Decision, Parked
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.transaction_log.queries import Waiting
+from raytx.orchestrator.transaction_log.reader import LogReader
+from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, begun, transaction_id, write_log
+
+REASON = f"a reviewer is asked {HOSTILE}"
+SINCE_MS = BEGAN_MS + 5
+
+
+def wait(number, reason, at_ms, step="receive"):
+    return Parked(transaction_id(number), step, "", reason, at_ms, "inventory", is_wait=True)
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    """0 and 1 wait, 2 has stopped waiting, and 3 waits after its commit."""
+    found = DataDirectory(tmp_path_factory.mktemp("waiting") / "data")
+    records = [
+        *(begun(number) for number in range(4)),
+        wait(0, "an earlier reason", SINCE_MS),
+        wait(0, REASON, SINCE_MS),
+        wait(1, "later", SINCE_MS + 1),
+        wait(2, "over", BEGAN_MS),
+        wait(2, "", SINCE_MS),
+        Decided(transaction_id(3), Decision.COMMIT, BEGAN_MS),
+        wait(3, "the printer is busy", SINCE_MS + 2, "print"),
+    ]
+    write_log(found, records)
+    return found
+
+
+def test_the_backlog_counts_waits_and_takes_none_for_a_fault(directory):
+    with closing(LogReader(directory.read_log())) as log:
+        backlog = log.backlog(BEGAN_MS + 3_600_000)
+        assert log.verify() == []
+    assert backlog.waiting == (
+        Waiting("inventory", "receive", 2, transaction_id(0), SINCE_MS, REASON),
+        Waiting("inventory", "print", 1, transaction_id(3), SINCE_MS + 2, "the printer is busy"),
+    )
+    assert (backlog.open, backlog.unfinished, backlog.parked) == (4, 0, {})
+
+
+def test_show_has_the_reason_and_the_start(directory):
+    words = ["show", transaction_id(0), "--data", str(directory.path), "--app", "actors.orders:app"]
+    shown = json.loads(CliRunner().invoke(cli, [*words, "--json"]).stdout)
+    assert shown["waiting"] == [{"step": "receive", "reason": REASON, "since_ms": SINCE_MS}]
+    assert "waiting: step receive since 20" in CliRunner().invoke(cli, words).stdout
+
+
+@pytest.mark.parametrize("path", ["/", f"/transactions/{transaction_id(0)}"])
+def test_the_console_shows_the_reason_as_text(directory, path):
+    text = ConsoleSite(directory, Access()).browser().get(path).text
+    assert "a reviewer is asked &lt;" in text
+    assert "<script>alert" not in text
