@@ -216,7 +216,7 @@ class Recovery:
         """Open a stored transaction, and quarantine it if its shard crashed during its trial."""
         txn = self._transaction_of(stored)
         self._open.add(txn)
-        restore_waits(txn, stored, self._protocol.now_ms)
+        restore_waits(txn, stored, self._protocol.wall_ms)
         if txn.may_be_parked or txn.waits:
             self._open.update_slot(txn)
         mark = next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")

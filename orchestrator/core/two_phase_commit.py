@@ -340,7 +340,7 @@ class TwoPhaseCommit:
             self.arm(txn, due_ms)
 
     def _review_waits(self, txn: Transaction) -> None:
-        self.effects.records += review_waits(txn, self.now_ms)
+        self.effects.records += review_waits(txn, self.now_ms, self.wall_ms)
         self._open.update_slot(txn)
 
     def _on_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
@@ -463,7 +463,7 @@ class TwoPhaseCommit:
         refused = reply.status is Status.NO
         if refused or policy.exhausted(progress.attempt - progress.polls):
             self._park(txn, progress, reply.code, reply.message)
-        elif progress.waits and self.now_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX:
+        elif progress.waits and self.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX:
             # It has no deadline, and would keep the log from forgetting anything
             self._park(txn, progress, ErrorCode.TIMEOUT, f"has waited for a day: {reply.message}")
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
@@ -514,7 +514,7 @@ class TwoPhaseCommit:
         # A commit or rollback has to succeed: if it cannot be done yet, it is parked in the end
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
-            note_wait(txn, progress, reply.message, self.now_ms)
+            note_wait(txn, progress, reply.message, self.wall_ms)
         self.flow_control.on_transient(progress, self.now_ms, outside_call=reply.calls > 0)
 
     def _on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:

@@ -18,23 +18,23 @@ NO_REASON = "no reason given"
 _ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
 
 
-def note_wait(txn: Transaction, progress: StepProgress, reason: str, now_ms: int) -> None:
+def note_wait(txn: Transaction, progress: StepProgress, reason: str, wall_ms: int) -> None:
     """The step's latest attempt was answered with `NotYet`."""
     progress.waits = True
     progress.polls += 1
-    txn.waits.setdefault(progress.step.name, Wait(now_ms)).reason = reason or NO_REASON
+    txn.waits.setdefault(progress.step.name, Wait(wall_ms)).reason = reason or NO_REASON
 
 
-def restore_waits(txn: Transaction, stored: StoredTransaction, now_ms: int) -> None:
+def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> None:
     """Continue the recorded waits of a transaction; after a crash they are recorded again."""
     for record in stored.waits:
         if record.step in txn.steps:
             txn.steps[record.step].waits = True
-            recorded_ms = None if stored.recoveries else now_ms
+            recorded_ms = None if stored.recoveries else wall_ms
             txn.waits[record.step] = Wait(record.at_ms, record.message, record.message, recorded_ms)
 
 
-def review_waits(txn: Transaction, now_ms: int) -> list[Parked]:
+def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
     """Drop the waits that are over, and return the records that bring the log up to date.
 
     The log takes any record as progress. So a wait is recorded only while nothing else of the
@@ -47,12 +47,14 @@ def review_waits(txn: Transaction, now_ms: int) -> list[Parked]:
             progress.waits = False
             del txn.waits[name]
             if wait.recorded_reason and not txn.ended:
-                records.append(Parked(txn.id, name, "", "", now_ms, is_wait=True))
+                records.append(Parked(txn.id, name, "", "", wall_ms, is_wait=True))
     if txn.deciding is None and is_confirmed(txn):
         for name, wait in txn.waits.items():
             progress = txn.steps[name]
-            if _needs_record(wait, progress, now_ms):
-                wait.recorded_reason, wait.recorded_ms = wait.reason, now_ms
+            # While a poll is under way, `due_ms` is its timeout and says nothing about the wait
+            is_answered = progress.answered_attempt == progress.attempt
+            if _needs_record(wait, wall_ms, progress.due_ms - now_ms if is_answered else 0):
+                wait.recorded_reason, wait.recorded_ms = wait.reason, wall_ms
                 service = progress.step.service
                 records.append(
                     Parked(txn.id, name, "", wait.reason, wait.since_ms, service, is_wait=True)
@@ -70,9 +72,7 @@ def _is_over(txn: Transaction, progress: StepProgress) -> bool:
     return not progress.waits or progress.parked or progress.phase in _ANSWERED or is_decided
 
 
-def _needs_record(wait: Wait, progress: StepProgress, now_ms: int) -> bool:
-    if wait.recorded_ms is not None:
-        return wait.reason != wait.recorded_reason and now_ms - wait.recorded_ms >= RECORD_EVERY_MS
-    # While a poll is under way, `due_ms` is its timeout and says nothing about the wait
-    until_ms = progress.due_ms if progress.answered_attempt == progress.attempt else now_ms
-    return until_ms - wait.since_ms >= RECORD_AFTER_MS
+def _needs_record(wait: Wait, wall_ms: int, next_poll_in_ms: int) -> bool:
+    if wait.recorded_ms is None:
+        return wall_ms + next_poll_in_ms - wait.since_ms >= RECORD_AFTER_MS
+    return wait.reason != wait.recorded_reason and wall_ms - wait.recorded_ms >= RECORD_EVERY_MS

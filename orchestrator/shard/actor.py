@@ -369,7 +369,7 @@ class Shard(Actor):
             if outcome.status is _REJECTED:
                 # Other refusals may quote the caller's input
                 why = outcome.message if outcome.retry_after_ms else ""
-                self._meter.rejected(outcome.code, why, self._now_ms())
+                self._meter.rejected(outcome.code, why)
             if debug:
                 log_event(
                     "outcome",

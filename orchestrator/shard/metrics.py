@@ -56,9 +56,10 @@ class ShardMeter:
         """Count that a service stopped answering."""
         self._count("service_lost", service, "")
 
-    def rejected(self, code: str, message: str, now_ms: int) -> None:
+    def rejected(self, code: str, message: str) -> None:
         """Count a request that was refused before anything was begun."""
-        self.refusals[code] = self.refusals.get(code, (0,))[0] + 1, now_ms, message
+        count = self.refusals.get(code, (0,))[0] + 1
+        self.refusals[code] = count, time.time_ns() // 1_000_000, message
 
     def figures(
         self,

@@ -12,7 +12,7 @@ _PROTOCOL, _CORE = (
 )
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
 
-_DECIDE_COMMIT = "self._decide(txn, Decided(txn.id, Decision.COMMIT, self.wall_ms))"
+_DECIDE_COMMIT = "self._decide(txn, decided)"
 _SECOND_DECISION = Edit(
     f"{_PROTOCOL}.decide_abort",
     "if txn.deciding is not None or txn.decided is not None:",
@@ -265,8 +265,8 @@ AFTER_THE_DECISION: Final = (
             Edit(f"{_PROTOCOL}.on_reply", "elif reply.kind is not progress.kind:", "elif False:"),
             Edit(
                 f"{_PROTOCOL}._on_finish_reply",
-                "if reply.status is not _ACK:",
-                "if reply.status not in (Status.ACK, Status.YES):",
+                "if reply.status is not _ACK and",
+                "if reply.status not in (Status.ACK, Status.YES) and",
             ),
         ),
     ),

@@ -56,8 +56,8 @@ LOG: Final = (
             ANY_INPUT,
             Edit(
                 "raytx.orchestrator.core.recovery:Recovery._fitting",
-                "if subscriber.fits(stored.begun.fingerprint):",
-                "if True:",
+                "if subscriber.fits(stored.begun.fingerprint) or",
+                "if True or",
             ),
         ),
     ),

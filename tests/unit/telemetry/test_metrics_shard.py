@@ -101,7 +101,7 @@ def test_events_outside_the_core_are_counted_too() -> None:
     meter = ShardMeter({})
     meter.lost("A")
     meter.lost("A")
-    meter.rejected("E_OVERLOADED", "too many", 1)
+    meter.rejected("E_OVERLOADED", "too many")
     meter.fenced += 1
     reported = figures(CoreBench(), meter)
     assert total(reported, "service_lost", service="A") == 2
