@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.client.client import Client
     from raytx.orchestrator.client.handle import Outcome
+    from raytx.orchestrator.runtime.app import App
     from raytx.orchestrator.transaction_log.queries import TransactionSummary
     from raytx.orchestrator.transaction_log.reader import StoredRecord
 
@@ -247,7 +248,8 @@ class Webhooks:
             try:
                 # The results of a commit come from its services, so this waits while one is down
                 outcome = await self._client.lookup(transaction=found.transaction)
-                problem = await receiver.post(found.saga, _id_of(outcome), _body(found, outcome))
+                body = _body(self._client.deployment.app, found, outcome)
+                problem = await receiver.post(found.saga, _id_of(outcome), body)
             except Exception as error:  # noqa: BLE001 - whatever it was, it is tried again
                 if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
                     _LOGGER.error(  # noqa: TRY400 - no traceback needed
@@ -331,12 +333,12 @@ def _id_of(outcome: Outcome) -> str:
     return f"{outcome.transaction}-aborted-{reason}"
 
 
-def _body(found: TransactionSummary, outcome: Outcome) -> bytes:
+def _body(app: App, found: TransactionSummary, outcome: Outcome) -> bytes:
     return encode(
         Event(
             type="transaction.committed" if outcome.committed else "transaction.aborted",
             timestamp=iso(found.decided_ms),
             saga=found.saga,
-            data=msgspec.structs.replace(as_document(outcome), key=found.key),
+            data=msgspec.structs.replace(as_document(outcome, app, found.saga), key=found.key),
         )
     )

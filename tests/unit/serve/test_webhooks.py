@@ -11,6 +11,7 @@ from aiohttp import web
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
+from raytx.orchestrator.core.messages import StepResult
 from raytx.orchestrator.core.records import (
     AppendRequest,
     Decided,
@@ -19,6 +20,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.core.retry import RetryPolicy
+from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.signed_messages import Signer
 from raytx.orchestrator.serve import webhooks as module
@@ -28,6 +30,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.console.site import BEGAN_MS, begun, transaction_id
+from unit.serve import till
 from unit.serve.api import FakeClient
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
@@ -379,3 +382,19 @@ async def test_the_webhook_id_differs_where_the_outcome_differs(log, receiver):
     sent = {(json.loads(body)["data"]["code"], one["webhook-id"]) for _, one, body in receiver.got}
     assert len(sent) == len({identity for _, identity in sent}) == 3
     assert ("", transaction) in sent
+
+
+async def test_results_have_the_json_form_of_their_model(log, receiver):
+    client = Client(log.directory)
+    client.deployment.app = till.APP
+    results = (StepResult("step", encode_plain(till.Paid(amount="19.90"))),)
+    client.outcomes[transaction_id(1)] = Outcome(
+        transaction_id(1), "", OutcomeKind.COMMITTED, encoded=results
+    )
+    async with Webhooks(client, {"*": receiver.url}, SECRET):
+        while not (log.directory.path / "webhooks.json").exists():
+            await asyncio.sleep(0.002)
+        log.decide(1, saga="pay")
+        await receiver.wait_for(1)
+    sent = json.loads(receiver.got[0][2])["data"]["results"]
+    assert sent == {"step": {"paidAmount": "19.90", "lasts": 60.0}}
