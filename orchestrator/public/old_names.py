@@ -7,6 +7,7 @@ module of raytx, so that classes and errors are the same under both names.
 from __future__ import annotations
 
 import sys
+from functools import cache
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -18,14 +19,25 @@ if TYPE_CHECKING:
     from types import CodeType, ModuleType
 
 OLD_NAMES = frozenset({"actors", "loadgen", "orchestrator"})
-# Modules that the first release documented, and where they are now; their submodules moved with
-# them
+# The first release's modules that it documented, that defined a public name, or that made up an
+# example app, and where they are now; their submodules moved with them
 MOVED = {
+    "actors.bank_accounts": "actors.bank.accounts",
+    "actors.fields": "actors.models",
+    "actors.inventory": "actors.shop.inventory",
     "actors.ledger": "actors.runtime.ledger",
+    "actors.notification": "actors.shop.notification",
+    "actors.operation": "actors.runtime.operation",
     "actors.orders": "actors.shop",
+    "actors.payment": "actors.shop.payment",
     "actors.refusals": "actors.models",
     "actors.samples": "actors.shop.examples",
+    "actors.shipping": "actors.shop.shipping",
     "actors.store": "actors.runtime.store",
+    "loadgen.result": "loadgen.results.schema",
+    "orchestrator.app": "old_app",
+    "orchestrator.audit": "orchestrator.admin.audit",
+    "orchestrator.config": "orchestrator.core.settings",
     "orchestrator.deployment": "orchestrator.storage.data_directory",
     "orchestrator.drain": "orchestrator.deploy.drain",
     "orchestrator.log": "orchestrator.transaction_log",
@@ -34,10 +46,15 @@ MOVED = {
     "orchestrator.metrics.registry": "orchestrator.telemetry.metric_names",
     "orchestrator.operate": "orchestrator.admin",
     "orchestrator.operate.acts": "orchestrator.admin.operator",
+    "orchestrator.outcome": "orchestrator.client.handle",
     "orchestrator.processes": "orchestrator.storage.processes",
     "orchestrator.protocol": "orchestrator.core",
+    "orchestrator.saga": "orchestrator.core.saga",
     "orchestrator.testing.catalogue": "orchestrator.testing.simulation.failure_catalogue",
     "orchestrator.testing.disk.storage": "orchestrator.testing.disk.simulated_disk",
+    "orchestrator.testing.simulation.options": "orchestrator.testing.simulation.fault_options",
+    "orchestrator.testing.simulation.story": "orchestrator.testing.simulation.simulator",
+    "orchestrator.testing.simulation.sweep": "orchestrator.testing.simulation.crash_sweep",
 }
 
 
@@ -59,10 +76,10 @@ class _OldNames(MetaPathFinder):
     def find_spec(
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        package, _, rest = fullname.partition(".")
+        package, _, rest = _old_name(fullname).partition(".")
         if not rest or package not in OLD_NAMES or not _is_ours(package):
             return None
-        found = find_spec(current_name(fullname))
+        found = find_spec(current_name(_old_name(fullname)))
         return (
             None
             if found is None
@@ -79,7 +96,7 @@ class _SameModule(Loader):
     """Returns the module of raytx instead of a new one."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = import_module(current_name(spec.name))
+        module = import_module(current_name(_old_name(spec.name)))
         self._own_spec = module.__spec__
         return module
 
@@ -89,7 +106,7 @@ class _SameModule(Loader):
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the code for `python -m` with an old name."""
-        name = current_name(fullname)
+        name = current_name(_old_name(fullname))
         loader: Any = getattr(find_spec(name), "loader", None)
         return None if loader is None else loader.get_code(name)
 
@@ -105,6 +122,21 @@ def current_name(name: str) -> str:
         parent, _, last = parent.rpartition(".")
         rest = f".{last}{rest}"
     return f"raytx.{MOVED[parent]}{rest}" if parent else f"raytx.{name}"
+
+
+def _old_name(name: str) -> str:
+    """Return the old name that an import means.
+
+    `from actors import inventory` asks for `raytx.actors.inventory`, since Python appends the name
+    to the package's own one.
+    """
+    return _in_current_packages().get(name, name)
+
+
+@cache
+def _in_current_packages() -> dict[str, str]:
+    parts = (old.rpartition(".") for old in MOVED)
+    return {f"{current_name(package)}.{last}": f"{package}.{last}" for package, _, last in parts}
 
 
 def _is_ours(package: str) -> bool:

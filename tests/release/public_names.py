@@ -22,13 +22,25 @@ from typing import Any
 
 # Modules whose names a release documents: all that they export, or those listed
 DOCUMENTED: dict[str, dict[str, list[str] | None]] = {
+    "f2b2a6e": {
+        "orchestrator": None, "orchestrator.testing": None, "actors.service": ["NotYet", "Refused", "Service", "State"],
+        "actors.testing": ["ServiceBench"], "orchestrator.operate.acts": ["Operator"],
+        "orchestrator.log.finding": ["TransactionQuery"], "orchestrator.drain": ["drain"],
+        "orchestrator.testing.disk.storage": ["SimulatedDisk"], "loadgen.result": ["LoadResult"], "loadgen.cli": ["main"],
+        # The example apps
+        "actors.orders": None, "actors.samples": None, "actors.fields": None, "actors.payment": None, "actors.shipping": None,
+        "actors.notification": None, "actors.bank": None, "actors.bank_accounts": None,
+        "actors.inventory": [
+            "Inventory", "ReceiveRequest", "Received", "ReserveRequest", "Reserved", "RestockRequest", "Restocked", "StockLine"]},
     "bc56c65": {
         "raytx": None, "raytx.testing": None, "raytx.serve": None,
         "raytx.actors.shop": None, "raytx.actors.shop.with_providers": ["app"], "raytx.actors.bank": ["app"],
         "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
 }
 # Users get instances of these classes from raytx and never call them
-MADE_BY_RAYTX = frozenset({"Client", "Handle", "QueryHandle", "State"})
+MADE_BY_RAYTX = frozenset({"Client", "Handle", "QueryHandle", "State", "Ended", "Scenario"})
+# Internal members; the manual uses these words for something else
+INTERNAL = frozenset({"create", "mishaps", "traffic"})
 _VARIADIC = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
 
 
@@ -38,7 +50,8 @@ def describe(value: Any, documented: Container[str] | None = None) -> dict[str, 
         return _describe_class(value, documented)
     if inspect.isfunction(value) or inspect.ismethod(value):
         return {"async": inspect.iscoroutinefunction(value), "parameters": _parameters(value)}
-    return {"value": value.value} if isinstance(value, Enum) else {}
+    # A value with spaces is a description for people
+    return {"value": value.value} if isinstance(value, Enum) and " " not in str(value.value) else {}
 
 
 def _describe_class(cls: type, documented: Container[str] | None) -> dict[str, Any]:
@@ -46,7 +59,7 @@ def _describe_class(cls: type, documented: Container[str] | None) -> dict[str, A
     fields = {name for base in own for name in inspect.get_annotations(base)} | set(getattr(cls, "__members__", ()))
     others = {name for base in own for name in (*vars(base), *_assigned_by_init(base))}
     names = fields | {name for name in others if documented is None or name in documented}
-    members = {name: getattr(cls, name, None) for name in sorted(names) if not name.startswith("_")}
+    members = {name: getattr(cls, name, None) for name in sorted(names - INTERNAL) if not name.startswith("_")}
     protocols = [name for name in ("__await__", "__enter__", "__getitem__", "__iter__", "__setitem__") if any(
         name in vars(base) for base in own)]
     found = {
@@ -115,12 +128,16 @@ def stored(release: str) -> Path:
 def store(release: str, checkout: Path) -> None:
     manual = "".join(page.read_text() for page in (checkout / "README.md", *checkout.glob("docs/*.md")))
     documented = {word for code in re.findall(r"```.*?```|`[^`]+`", manual, re.DOTALL) for word in re.findall(r"\w+", code)}
-    lines = []
+    found: dict[str, Any] = {}
     for path, names in DOCUMENTED[release].items():
         module = import_module(path)
-        lines += [
-            f'"{path}:{name}":{json.dumps(describe(getattr(module, name), documented), separators=(",", ":"))}'
-            for name in names or exported(module)]
+        for name in names or exported(module):
+            value = getattr(module, name)
+            found[f"{path}:{name}"] = describe(value, documented)
+            # The first release's examples, and an editor's automatic imports, name the defining module
+            if release == "f2b2a6e" and getattr(value, "__name__", "") == name:
+                found.setdefault(f"{value.__module__}:{name}", {})
+    lines = [f'"{path}":{json.dumps(one, separators=(",", ":"))}' for path, one in found.items()]
     stored(release).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 

@@ -27,7 +27,7 @@ def broken_names(then: dict[str, Any]) -> list[str]:
 @pytest.mark.parametrize("release", DOCUMENTED)
 def test_every_name_is_there(release: str) -> None:
     then = json.loads(stored(release).read_text(encoding="utf-8"))
-    assert {path.split(":")[0] for path in then} == set(DOCUMENTED[release])
+    assert {path.split(":")[0] for path in then} >= set(DOCUMENTED[release])
     assert broken_names(then) == []
 
 

@@ -12,6 +12,7 @@ import pytest
 
 import raytx
 from raytx import testing
+from raytx.old_names import MOVED
 from raytx.orchestrator.runtime.app import same_app
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -82,6 +83,15 @@ print([import_module(old) is import_module(now) is sys.modules[old] for old, now
     directory = tmp_path if elsewhere else ROOT
     found = run_each([(code, directory) for code in codes])
     assert found == [str([True] * 3), str([True] * 4)]
+
+
+def test_a_moved_module_can_be_imported_from_its_old_package(tmp_path: Path) -> None:
+    codes = [
+        f"from {package} import {last} as module; print(module.__name__)"
+        for package, _, last in (old.rpartition(".") for old in MOVED)
+    ]
+    found = run("\n".join(codes), tmp_path).splitlines()
+    assert found == [f"raytx.{now}" for now in MOVED.values()]
 
 
 def test_a_class_imported_by_both_names_is_one(tmp_path: Path) -> None:
