@@ -40,6 +40,14 @@ _UNIT = re.compile(r"(?:^|[\W_])(ms|us|ns)\W*$", re.IGNORECASE)
 _BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])")
 
 
+class NoSuchColumnError(TableError):
+    """A table of `width` columns lacks the one that `--column` names."""
+
+    def __init__(self, message: str, width: int) -> None:
+        super().__init__(message)
+        self.width = width
+
+
 @dataclass(frozen=True, slots=True)
 class ArrivalColumns:
     """Where a table has its arrivals.
@@ -106,7 +114,8 @@ def choose_columns(
     """Choose by `--column`, or else by the header and the first rows.
 
     Raises:
-        TableError: the choice is open, or there is no column of the given name.
+        NoSuchColumnError: there is no column of the given name.
+        TableError: the choice is open.
     """
     columns = [_Column(at, name, body, table.numbers(form)) for at, name in enumerate(header)]
     is_guessed = TIME not in form.columns
@@ -134,7 +143,7 @@ def choose_columns(
         [one.at for one in times],
         -1 if count is None else count.at,
         TimeUnit(unit[1].lower()) if unit else None,
-        [f"--arrivals: {note}" for note in notes],
+        notes,
     )
 
 
@@ -256,7 +265,9 @@ def _named(columns: Sequence[_Column], role: str, form: TableFormat) -> _Column:
     for one in columns:
         if one.plain == plain_name(name):
             return one
-    raise TableError(f"--column {role}={name}: there is no such column, but {_listed(columns)}")
+    raise NoSuchColumnError(
+        f"--column {role}={name}: there is no such column, but {_listed(columns)}", len(columns)
+    )
 
 
 def _option(role: str, column: _Column) -> str:

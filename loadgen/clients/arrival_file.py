@@ -8,7 +8,13 @@ from dataclasses import dataclass
 from itertools import dropwhile, takewhile
 from pathlib import Path
 
-from raytx.loadgen.clients.arrival_columns import COUNTS, TIMES, ArrivalColumns, choose_columns
+from raytx.loadgen.clients.arrival_columns import (
+    COUNTS,
+    TIMES,
+    ArrivalColumns,
+    NoSuchColumnError,
+    choose_columns,
+)
 from raytx.loadgen.tables.file import TableError
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers, is_number
 from raytx.loadgen.tables.rows import Row
@@ -97,7 +103,8 @@ def _read(layout: _Layout, form: TableFormat) -> Recorded:
         starts_ns = times.offsets_ns()
     except ValueError as error:
         raise TableError(str(error)) from None
-    return Recorded(starts_ns, counts, count < 0, columns.notes)
+    notes = [f"--arrivals: {note}" for note in (*columns.notes, *times.notes)]
+    return Recorded(starts_ns, counts, count < 0, notes)
 
 
 def _check_width(row: Row, width: int, last: int) -> None:
@@ -129,15 +136,18 @@ def _count(numbers: Numbers, text: str) -> int:
 def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
     """Choose the sheet, or the separator, with which the table has a column of times."""
     found: list[_Layout] = []
-    unfit: list[tuple[int, str]] = []
+    unfit: list[tuple[bool, int, str]] = []
     for table in tables:
         try:
             found.append(_find(table, form))
+        except NoSuchColumnError as error:
+            # Split by another separator, `09:00:00,12` is one column with a fraction of a second
+            unfit.append((error.width > 1, error.width, str(error)))
         except _UnfitError as error:
-            unfit.append((len(table.head[0].cells), str(error)))
+            unfit.append((False, len(table.head[0].cells), str(error)))
     if not found:
-        # The separator that splits the first row into most cells is the likeliest one
-        raise TableError(max(unfit, key=lambda problem: problem[0])[1])
+        # The likeliest separator gives a header, or else splits the first row into most cells
+        raise TableError(max(unfit, key=lambda problem: problem[:2])[2])
     widest = max(layout.width for layout in found)
     best = [layout for layout in found if layout.width == widest]
     if len(best) > 1 and best[0].table.separator is None:

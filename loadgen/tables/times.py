@@ -24,7 +24,8 @@ _DAY_S = 86_400
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
 # Days since 1899-12-30, which spreadsheets use, for the years 1970 to 2099
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
-_SECOND_OFF_MAX = 0.01
+# Days that were rounded to six decimals are off by up to 0.0432 s
+_SECOND_OFF_MAX = 0.05
 _COMPACT = re.compile(r"((?:19|20)\d{6})(?:[T ]?(\d{4}(?:\d{2})?Z?|\d\d:\d\d.*))?", re.ASCII)
 _MIDNIGHT = re.compile(r"[T ](?:0?0:00(?::00(?:\.0+)?)?Z?|12:00(?::00)? ?AM)$", re.ASCII)
 _CLOCK = re.compile(
@@ -140,7 +141,7 @@ class Times:
         }
         if not dates:
             found = self._ways[None][1]
-            if self._unit is None and found and _are_serials(found):
+            if self._unit is None and _are_serials(found):
                 raise ValueError(
                     f"{self._first!r} looks like a spreadsheet's date, in days: "
                     "choose by --time-unit days or --time-unit s"
@@ -153,6 +154,14 @@ class Times:
                 f"dates such as {self._first!r} are ambiguous: choose by --date-order {orders}"
             )
         return first
+
+    @property
+    def notes(self) -> list[str]:
+        """Assumptions about the times that a user may want to correct."""
+        if self._unit or None not in self._ways or not _may_be_serials(self._ways[None][1]):
+            return []
+        remedy = "if they are a spreadsheet's dates, pass --time-unit days"
+        return [f"times such as {self._first!r} are read as seconds: {remedy}"]
 
     def _number_ns(self, text: str) -> int:
         try:
@@ -211,14 +220,22 @@ def _from_first(found: array[int]) -> array[int]:
     return array("q", [at_ns - found[0] for at_ns in found])
 
 
-def _are_serials(found: array[int]) -> bool:
-    """Return whether numbers are probably a spreadsheet's dates.
-
-    As days they are: all on a full second, but not all on a full day.
-    """
+def _may_be_serials(found: array[int]) -> bool:
+    """Return whether numbers are in the range of a spreadsheet's dates."""
     least, most = _SERIALS_NS
-    if not (least <= found[0] and found[-1] < most and any(at_ns % NS for at_ns in found)):
+    return bool(found) and least <= found[0] and found[-1] < most
+
+
+def _are_serials(found: array[int]) -> bool:
+    """Return whether numbers are probably a spreadsheet's dates, and not seconds since midnight.
+
+    They are if they have fractions, and either would be over within a second, or as days are all
+    on a full second.
+    """
+    if not _may_be_serials(found) or not any(at_ns % NS for at_ns in found):
         return False
+    if found[-1] - found[0] < NS:
+        return True
     seconds = (at_ns / NS * _DAY_S for at_ns in found)
     return all(abs(second - round(second)) < _SECOND_OFF_MAX for second in seconds)
 

@@ -377,3 +377,40 @@ def test_quotes_that_fit_no_other_separator_do_not_refuse_the_file(tmp_path, sep
 def test_a_duration_in_which_nothing_can_be_played_is_refused(tmp_path, duration_s):
     with pytest.raises(DefiniteError, match="give a --duration above 0"):
         read_arrivals(save(tmp_path, counted()), duration_s=duration_s)
+
+
+def day_numbers(decimals, step_s=60):
+    rows = [f"{35_983 + (61_200 + at * step_s) / 86_400:.{decimals}f},5" for at in range(3)]
+    return "\n".join(["begun,requests", *rows, ""])
+
+
+@pytest.mark.parametrize(
+    ("decimals", "step_s"), [(4, 60), (5, 60), (6, 60), (10, 60), (6, 86_460), (10, 86_460)]
+)
+def test_a_spreadsheets_rounded_day_numbers_are_not_read_as_seconds(tmp_path, decimals, step_s):
+    path = save(tmp_path, day_numbers(decimals, step_s))
+    with pytest.raises(DefiniteError, match=r"looks like a spreadsheet's date.*--time-unit days"):
+        read_arrivals(path)
+    found = read_arrivals(path, duration_s=10.0, form=TableFormat(time_unit=TimeUnit.DAYS))
+    assert found.starts_ns[-1] / NS == pytest.approx(2 * step_s, abs=86_400 / 10**decimals + 0.01)
+    assert not found.notes
+
+
+@pytest.mark.parametrize("content", [day_numbers(0, 86_400), day_numbers(3, 90_000)])
+def test_numbers_that_may_be_days_or_seconds_since_midnight_get_a_note(tmp_path, content):
+    path = save(tmp_path, content)
+    found = read_arrivals(path)
+    assert found.starts_ns[-1] / NS == pytest.approx(2, abs=0.1)
+    (note,) = found.notes
+    assert note.endswith("if they are a spreadsheet's dates, pass --time-unit days")
+    assert not read_arrivals(path, form=TableFormat(time_unit=TimeUnit.SECONDS)).notes
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize("columns", [{"count": "value"}, {"time": "stamp", "count": "value"}])
+def test_columns_can_be_named_where_a_count_follows_the_seconds(tmp_path, separator, columns):
+    path = save(tmp_path, counted("%Y-%m-%d %H:%M:%S", "stamp,value", separator))
+    found = read_arrivals(path, form=TableFormat(columns=columns))
+    assert (list(found.counts), found.duration_s) == (COUNTS, 300)
+    with pytest.raises(DefiniteError, match=r"no such column, but 'stamp', 'value'$"):
+        read_arrivals(path, form=TableFormat(columns={"count": "values"}))
