@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from raytx.loadgen.help_text import PlainFlags
 from raytx.loadgen.load_command import load_cli, quiet_stdout
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.cli.main import build_cli
@@ -22,6 +23,7 @@ DEFAULT_APP = "raytx.actors.shop:app"
 PROVE = "Test"
 
 cli = build_cli(DEFAULT_APP)
+cli.info.cls = PlainFlags
 
 Nodes = Annotated[
     int | None,

@@ -1,0 +1,15 @@
+"""What `--help` says about options."""
+
+from __future__ import annotations
+
+import pytest
+from typer.testing import CliRunner
+
+from raytx.loadgen.cli import cli
+
+
+@pytest.mark.parametrize("command", [[], ["up"], ["load"], ["load", "compare"]])
+def test_a_flag_shows_no_type(command):
+    shown = CliRunner().invoke(cli, [*command, "--help"], env={"COLUMNS": "200"}).output
+    assert "Show this message" in shown
+    assert "bool" not in shown.lower()
