@@ -10,6 +10,7 @@ from rich.table import Table
 
 from raytx.loadgen.prepare import Prepared
 from raytx.loadgen.workloads.workload import Workload
+from raytx.orchestrator.admin.number_text import plain_number
 
 
 class DryRun:
@@ -77,8 +78,8 @@ class DryRun:
             values = plain["arrivals"]
             table.add_row(
                 "arrivals",
-                f"{values['count']:,} in {values['duration_s']:,g} s, "
-                f"{values['rate_per_s']:,g} a second",
+                f"{values['count']:,} in {plain_number(values['duration_s'], 6)} s, "
+                f"{plain_number(values['rate_per_s'], 6)} a second",
             )
         if "rows" in plain:
             table.add_row("rows", f"{plain['rows']['read']:,} read")

@@ -18,6 +18,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 from rich.console import Console
+from rich.markup import escape
 
 from raytx.loadgen.chaos.disk_faults import strace_is_there
 from raytx.loadgen.chaos.fault_plan import (
@@ -118,7 +119,9 @@ class ChaosSummary:
         times = "  ".join(f"{name} {value}" for name, value in data["recovery_ms"].items())
         text = f"chaos seed {data['seed']}: {data['kills']} kills ({kills})"
         waited = f"ms from the kill of a log or shard to the first outcome: {times}"
-        return "\n".join([text, waited, *(f"[red]{failure}[/red]" for failure in self.failures)])
+        return "\n".join(
+            [text, waited, *(f"[red]{escape(failure)}[/red]" for failure in self.failures)]
+        )
 
 
 class InProcessLoad:

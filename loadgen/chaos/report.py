@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, Self
 
 from rich.console import Group, RenderableType
+from rich.markup import escape
 from rich.table import Table
 
 from raytx.loadgen.chaos.fault_plan import Kind
@@ -248,8 +249,8 @@ class ChaosReport:
         parts: list[RenderableType] = [_kills(data), _times(data), _figures(data)]
         for name, check in self.checks.items():
             parts.append(f"{name} {'[green]ok[/green]' if check.ok else '[red]FAILED[/red]'}")
-            parts += [f"  {line}" for line in _worst(check)]
-        parts += [f"[red]{failure}[/red]" for failure in data["failures"]]
+            parts += [f"  {escape(line)}" for line in _worst(check)]
+        parts += [f"[red]{escape(failure)}[/red]" for failure in data["failures"]]
         verdict = "[bold green]held[/bold green]" if self.ok else "[bold red]FAILED[/bold red]"
         return Group(*parts, f"{verdict}: seed {self.seed}; repeat with: {self.replay}")
 

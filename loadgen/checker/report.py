@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from rich.console import Group
+from rich.markup import escape
 from rich.table import Table
 
 if TYPE_CHECKING:
@@ -176,10 +177,9 @@ class CheckReport(msgspec.Struct):
         )
         for invariant in sorted(self.findings, key=_SEVERITY.__getitem__):
             found = self.findings[invariant]
-            worst = "" if found.worst is found.first else str(found.worst)
-            table.add_row(
-                invariant.value, MEANINGS[invariant], f"{found.count:,}", str(found.first), worst
-            )
+            first = escape(str(found.first))
+            worst = "" if found.worst is found.first else escape(str(found.worst))
+            table.add_row(invariant.value, MEANINGS[invariant], f"{found.count:,}", first, worst)
         return Group(
             f"[bold red]history BROKEN[/bold red]: {self.violations:,} violations",
             table,

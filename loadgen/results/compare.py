@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from rich.console import Group, RenderableType
+from rich.markup import escape
 from rich.table import Table
 
 from raytx.loadgen.results.schema import LoadResult
+from raytx.orchestrator.admin.number_text import plain_number
 
 # Settings that do not matter for a comparison
 IGNORED = frozenset({"data", "history"})
@@ -66,9 +68,9 @@ class Comparison:
         table = Table("what", f"A {self._first.run}", f"B {self._second.run}", "B / A")
         for row in self.rows:
             ratio = "" if row.ratio is None else f"{row.ratio:.2f}"
-            table.add_row(row.what, f"{row.first:,.6g}", f"{row.second:,.6g}", ratio)
+            table.add_row(row.what, plain_number(row.first, 6), plain_number(row.second, 6), ratio)
         notes = [
-            f"differs: {name}: {first} and {second}"
+            escape(f"differs: {name}: {first} and {second}")
             for name, (first, second) in self.differing.items()
         ]
         notes += [

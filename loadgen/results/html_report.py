@@ -6,6 +6,7 @@ matplotlib draws the plots as SVG (the extra `report`). It is imported only when
 from __future__ import annotations
 
 import io
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from html import escape
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from hdrh.histogram import HdrHistogram
 
 from raytx.loadgen.results.schema import LoadResult
+from raytx.orchestrator.admin.number_text import plain_number
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 if TYPE_CHECKING:
@@ -28,6 +30,10 @@ STYLE: Final = {
     "axes.grid": True,
     "grid.alpha": 0.3,
     "font.size": 10.0,
+    # Labels are users' text, such as a code with two dollar signs
+    "text.parse_math": False,
+    "axes.formatter.limits": (-9, 15),
+    "axes.formatter.useoffset": False,
 }
 COLOURS: Final = {
     "committed": "#2a7f3f",
@@ -41,6 +47,9 @@ DIGITS: Final = (range(1, 10), (1, 2, 5), (1,))
 TICKS_MAX: Final = 7
 # Labels that fit into one row of a legend
 LEGEND_ROW: Final = 4
+# Bars and characters of a label that fit into a plot
+BARS_MAX: Final = 12
+LABEL_LENGTH_MAX: Final = 28
 PAGE: Final = """<!doctype html>
 <html lang="en">
 <meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
@@ -204,10 +213,13 @@ def _plots(result: LoadResult) -> list[tuple[str, Plot]]:
 
 
 def _svg(plot: Plot, result: LoadResult) -> str:
-    from matplotlib import rc_context  # noqa: PLC0415 - see check_library
+    from matplotlib import style  # noqa: PLC0415 - see check_library
     from matplotlib.figure import Figure  # noqa: PLC0415
 
-    with rc_context(STYLE):
+    # From the defaults, since a user's matplotlibrc may send every text through TeX
+    with style.context(["default", STYLE]), warnings.catch_warnings():
+        # The browser draws the texts, with its own fonts
+        warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not")
         figure = Figure(figsize=SIZE, layout="constrained")
         plot(figure.subplots(), result)
         text = io.StringIO()
@@ -227,7 +239,7 @@ def _times(axes: Axes, result: LoadResult, label: str) -> list[int]:
     for mark in result.marks:
         axes.axvline(mark.at_s, color=MARK, linestyle="--", linewidth=0.9)
         axes.annotate(
-            mark.what,
+            _label(mark.what),
             (mark.at_s, 1),
             xycoords=("data", "axes fraction"),
             rotation=90,
@@ -268,7 +280,7 @@ def _log_scale(axes: Axes, values: Sequence[float]) -> None:
             break
     axes.set_yscale("log")
     axes.set_ylim(low, high)
-    axes.set_yticks(ticks, [f"{tick:,g}" for tick in ticks])
+    axes.set_yticks(ticks, [plain_number(tick) for tick in ticks])
     axes.set_yticks([], minor=True)
 
 
@@ -370,7 +382,7 @@ def _utilisation(axes: Axes, result: LoadResult) -> None:
         )
         for role in roles
     ]
-    axes.stackplot(times, *shares, labels=roles, step="post")
+    axes.stackplot(times, *shares, labels=map(_label, roles), step="post")
     busy = [
         None if second.busy is None else second.busy * result.processors
         for second in result.seconds
@@ -394,16 +406,29 @@ def _capacity(axes: Axes, result: LoadResult) -> None:
             label="holds" if holds else "too high",
         )
     axes.axhline(result.capacity.p99_ms_max, color=MARK, linestyle="--", linewidth=0.9)
-    axes.set_yscale("log")
+    _log_scale(axes, [result.capacity.p99_ms_max, *(step.p99_ms for step in steps if step.p99_ms)])
     axes.set_xlabel("arrivals/s")
     axes.set_ylabel("p99 ms")
     _legend(axes)
 
 
 def _bars(axes: Axes, bars: Sequence[tuple[str, float, str]], label: str) -> None:
+    if len(bars) > BARS_MAX:
+        bars = sorted(bars, key=lambda bar: -bar[1])
+        others = bars[BARS_MAX - 1 :]
+        total = sum(value for _, value, _ in others)
+        bars = [*bars[: BARS_MAX - 1], (f"{len(others):,} others", total, "#888888")]
     names, values, colours = zip(*bars, strict=True) if bars else ((), (), ())
-    drawn = axes.barh(names, values, color=colours)
+    # By position: two bars may have the same name
+    drawn = axes.barh(range(len(bars)), values, color=colours)
+    axes.set_yticks(range(len(bars)), [_label(name) for name in names])
     axes.bar_label(drawn, fmt="{:,.0f}", padding=3)
     axes.invert_yaxis()
     axes.margins(x=0.12)
     axes.set_xlabel(label)
+
+
+def _label(text: str) -> str:
+    """Return a user's text as one line that leaves room for the plot."""
+    line = "".join(mark if mark.isprintable() else " " for mark in text)
+    return line if len(line) <= LABEL_LENGTH_MAX else f"{line[: LABEL_LENGTH_MAX - 1]}…"

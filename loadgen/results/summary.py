@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.checker.replay import OWN_TABLES
@@ -243,7 +244,7 @@ class Summary:
         parts: list[RenderableType] = [self._figures(), self._outcomes()]
         parts += [f"note: {escape(note)}" for note in self.all_notes()]
         parts += [] if self.chaos is None else [self.chaos.render()]
-        parts += [f"[red]WRONG OUTCOME {found.first}[/red]" for found in self._wrong_outcomes()]
+        parts += [Text(f"WRONG OUTCOME {found.first}", "red") for found in self._wrong_outcomes()]
         return Group(*parts, *self._audited(), self._judged())
 
     def _figures(self) -> Table:
@@ -291,9 +292,9 @@ class Summary:
                 saga, "[green]COMMITTED[/green]", "", f"{counts.outcomes[Answer.COMMITTED]:,}"
             )
             for code, number in counts.aborted_by_code.most_common():
-                table.add_row(saga, "[yellow]ABORTED[/yellow]", code, f"{number:,}")
+                table.add_row(saga, "[yellow]ABORTED[/yellow]", Text(code), f"{number:,}")
             for code, number in counts.rejected_by_code.most_common():
-                table.add_row(saga, "[red]REJECTED[/red]", code, f"{number:,}")
+                table.add_row(saga, "[red]REJECTED[/red]", Text(code), f"{number:,}")
             if counts.outcomes[Answer.UNKNOWN]:
                 table.add_row(
                     saga, "[red]UNKNOWN[/red]", "", f"{counts.outcomes[Answer.UNKNOWN]:,}"
@@ -315,8 +316,8 @@ class Summary:
             )
         else:
             head = f"[bold red]audit FAILED[/bold red]: {report['violations']:,} violations; {text}"
-        worst = [] if self.audit.ok else [f"[red]worst: {report.get('worst_violation')}[/red]"]
-        return [head, f"[dim]{totals}[/dim]", *worst]
+        worst = [] if self.audit.ok else [Text(f"worst: {report.get('worst_violation')}", "red")]
+        return [head, Text(totals, "dim"), *worst]
 
     def _judged(self) -> RenderableType:
         if not self.check.ok:

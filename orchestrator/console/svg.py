@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
+from raytx.orchestrator.admin.number_text import plain_number, short_number
 from raytx.orchestrator.admin.waterfall import Phase, Scale, format_duration, lanes
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_
         Line(one.name, one.kind, _path(one, begin_ms, end_ms, top), _last(one)) for one in series
     ]
     summary = "; ".join(
-        f"{one.name} {'unknown' if one.last is None else f'{one.last:,.4g}'}" for one in lines
+        f"{one.name} {'unknown' if one.last is None else plain_number(one.last)}" for one in lines
     )
     return Plot(
         title,
@@ -208,7 +209,7 @@ def _last(series: Series) -> float | None:
 
 def _value_ticks(top: float) -> list[Tick]:
     values = [top * number / _VALUE_TICKS for number in range(_VALUE_TICKS + 1)]
-    return [Tick(_y(value, top), f"{value:,.4g}") for value in values]
+    return [Tick(_y(value, top), short_number(value)) for value in values]
 
 
 def _time_ticks(begin_ms: int, end_ms: int) -> list[Tick]:

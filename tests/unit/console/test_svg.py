@@ -113,3 +113,18 @@ def test_numbers(value, text):
 )
 def test_sizes(value, text):
     assert size(value) == text
+
+
+@pytest.mark.parametrize(
+    ("value", "labels", "summary"),
+    [
+        (345_678.9, ["0", "100k", "200k", "300k", "400k"], "345,679"),
+        (9_999.9, ["0", "2,500", "5,000", "7,500", "10k"], "10,000"),
+        (5e6, ["0", "1.25M", "2.5M", "3.75M", "5M"], "5,000,000"),
+        (8e-5, ["0", "0.00002", "0.00004", "0.00006", "0.00008"], "0.00008"),
+    ],
+)
+def test_numbers_have_no_exponent(value, labels, summary):
+    drawn = plot("Rate", "/s", [Series("a", "good", [(0, value)])], begin_ms=0, end_ms=1_000)
+    assert [tick.label for tick in drawn.y_ticks] == labels
+    assert drawn.summary.endswith(f"a {summary}")

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import bz2
 import gzip
+import html
+import io
 import json
 import lzma
 import re
 import sys
 from array import array
 
+import matplotlib as mpl
 import pytest
 from matplotlib.figure import Figure
 from rich.console import Console
@@ -20,7 +23,7 @@ from raytx.loadgen.cli import cli
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.compare import Comparison
-from raytx.loadgen.results.html_report import _utilisation, write_report
+from raytx.loadgen.results.html_report import _capacity, _reasons, _svg, _utilisation, write_report
 from raytx.loadgen.results.per_second import marks_of, seconds_of
 from raytx.loadgen.results.schema import RESULT_SCHEMA, Capacity, LoadResult, Step
 from raytx.loadgen.results.summary import Summary
@@ -470,3 +473,37 @@ def test_results_that_were_kept_are_compared_and_drawn_by_commands(tmp_path):
     assert "<svg" in page.read_text()
     wrong = CliRunner().invoke(cli, ["load", "compare", str(first), str(page)])
     assert (wrong.exit_code, "not a result of raytx load" in wrong.output) == (2, True)
+
+
+@pytest.mark.parametrize("code", ["PAY_$5_OR_$10", r"$\frac$", r"A\$B", "在庫切れ", "<b>&"])
+def test_a_code_stays_text_in_a_plot(code):
+    found = result().model_copy(update={"aborted_by_code": {code: 1}})
+    with mpl.rc_context({"text.usetex": True}):
+        assert f">{html.escape(code)}</text>" in _svg(_reasons, found)
+
+
+def test_the_plot_of_reasons_has_one_bar_for_each_and_sums_up_the_rarest():
+    aborted = {"E_UNAVAILABLE": 900, "LONG\n" * 100: 800} | {f"NO_{at}": 2 for at in range(500)}
+    found = result().model_copy(
+        update={"aborted_by_code": aborted, "rejected_by_code": {"E_UNAVAILABLE": 700}}
+    )
+    axes = Figure().subplots()
+    _reasons(axes, found)
+    labels = [label.get_text() for label in axes.get_yticklabels()]
+    assert labels[:3] == ["E_UNAVAILABLE", "LONG LONG LONG LONG LONG LO…", "E_UNAVAILABLE"]
+    assert (len(labels), labels[-1]) == (12, "492 others")
+    assert [bar.get_width() for bar in axes.patches] == [900, 800, 700, *[2] * 8, 984]
+
+
+def test_the_axis_of_a_capacity_search_has_plain_numbers():
+    assert "$" not in _svg(_capacity, result())
+
+
+def test_codes_and_settings_stay_text_in_a_terminal():
+    found = summary()
+    next(iter(found.tally.by_saga.values())).aborted_by_code["[/red]"] = 1
+    other = result().model_copy(update={"settings": {"trace": "[/old].csv"}, "orders_per_s": 2e6})
+    console = Console(width=200, record=True, file=io.StringIO())
+    console.print(found.render(), Comparison(result(), other).render())
+    text = console.export_text()
+    assert [part for part in ("[/red]", "[/old].csv", "2,000,000") if part not in text] == []
