@@ -13,8 +13,8 @@ def reload(
 ) -> None:
     """Restart the deployment with the app's code as it is now.
 
-    Open transactions continue, and clients wait. Code that cannot be imported, or that lacks what
-    an open transaction needs, is refused; the old code then keeps running.
+    Open transactions continue, and clients wait. Code that cannot be imported, or that would change
+    an open transaction, is refused; the old code then keeps running.
 
     Example: raytx reload --data orders
     """

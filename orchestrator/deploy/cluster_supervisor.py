@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy.actor_repair import ActorRepair, has_actor
 from raytx.orchestrator.deploy.attachment import actor_names
+from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import (
     CodeCopier,
     DeployedCode,
@@ -32,6 +33,7 @@ from raytx.orchestrator.deploy.code_copy import (
     fetch_code,
     pack_code,
 )
+from raytx.orchestrator.deploy.definitions import definitions_of
 from raytx.orchestrator.deploy.deployment import (
     Launcher,
     Supervision,
@@ -44,11 +46,10 @@ from raytx.orchestrator.deploy.deployment import (
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.node_checks import check_own_address, nodes_with
 from raytx.orchestrator.deploy.ray_head import Head, cluster_id, is_own_node_alive, join
-from raytx.orchestrator.deploy.reload import check_open
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.runtime.app import same_app
-from raytx.orchestrator.storage.place import DeploymentRecord, stopped
+from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, stopped
 from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, PostgresPlace
 from raytx.orchestrator.storage.processes import wait_for_end
@@ -241,6 +242,11 @@ class _Supervisor:
         )
         names = actor_names(wanted)
         is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
+        if wanted.definitions and wanted.definitions.sagas != launcher.definitions.sagas:
+            # The installed app was replaced, and the actors may still run the previous one
+            self._end_run(wanted)
+            self._check(launcher.definitions)
+            is_same = False
         is_kept = wanted.state == "serving" and any(has_actor(wanted.namespace, n) for n in names)
         if is_same and is_kept:
             launcher.record = replace(launcher.record, run=wanted.run, namespace=wanted.namespace)
@@ -256,6 +262,7 @@ class _Supervisor:
     def _try_new_code(self, wanted: DeploymentRecord) -> Launcher:
         """Begin a run after `raytx reload`; if it does not serve, the old code starts again."""
         try:
+            self._end_run(wanted)
             launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
             launcher.check_nodes(self._progress)
             launcher.record = replace(launcher.record, code_before=wanted.code_before)
@@ -271,13 +278,27 @@ class _Supervisor:
 
     def _plan(self, app_path: str, settings: Settings) -> Launcher:
         app = checked_app(app_path, settings)
+        definitions = definitions_of(app, app_path, self._code.digest)
+        self._check(definitions)
         manifest = self._place.create_stores(app.by_service, self._progress)
         supervision = Supervision(stays=True, code=self._code)
-        record = new_record(manifest.log, app, app_path, settings, supervision)
+        record = new_record(
+            self._place, manifest.log, app, app_path, settings, supervision=supervision
+        )
         record = replace(
             on_head(record, self._head, []), on_cluster=True, nodes=_count_nodes(settings)
         )
-        return Launcher(self._place, record, app, self._head)
+        return Launcher(self._place, record, app, self._head, definitions)
+
+    def _check(self, new: Definitions) -> None:
+        check_deploy(
+            self._place, new.app, self._code, import_path(), self._progress, definitions=new
+        )
+
+    def _end_run(self, record: DeploymentRecord) -> None:
+        """No transaction can begin afterwards, not even at an actor that is cut off from Ray."""
+        kill_actors(record.namespace, actor_names(record))
+        self._place.end_run(record.services)
 
     def _begin(self, launcher: Launcher, last: DeploymentRecord | None) -> None:
         self._place.write_record(launcher.record)
@@ -288,7 +309,13 @@ class _Supervisor:
 
     def _serve(self, launcher: Launcher) -> NoReturn:
         gateway = open_gateway(self._place, launcher.record)
-        record = replace(launcher.record, state="serving", gateway=gateway.address, code_before="")
+        record = replace(
+            launcher.record,
+            state="serving",
+            gateway=gateway.address,
+            code_before="",
+            definitions=launcher.definitions,
+        )
         self._place.write_record(record)
         log_event("serving", status="serving", address=record.address, run=record.run)
         for text in record.warnings:
@@ -314,8 +341,7 @@ class _Supervisor:
         if self._lease.write(BEGIN_S_MAX, record=record):
             kill_actors(record.namespace, actor_names(record))
             try:
-                # From here on no new transaction can begin
-                check_open(self._place, self._code, self._copy_of(request))
+                self._copy_of(request)
                 record = replace(
                     record, code=request, code_before=record.code_before or record.code
                 )
@@ -334,10 +360,8 @@ class _Supervisor:
         return code
 
     def _stop(self, record: DeploymentRecord) -> None:
-        kill_actors(record.namespace, actor_names(record))
-        # Ray cannot end an actor on a node that is cut off from it
         with suppress(IndefiniteError):
-            self._place.end_run(record.services)
+            self._end_run(record)
         self._place.write_record(stopped(record))
         log_event("stopped", status="stopped")
 

@@ -25,7 +25,7 @@ import tempfile
 import zipfile
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
@@ -188,30 +188,8 @@ class CodeCopier:
     ) -> None:
         entries = [working_dir] if working_dir else entries
         self._data_dir = data_dir
-        reading, writing = os.pipe()
-        deployed = code_path()
-        inherited = [
-            entry
-            for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep)
-            if entry not in {"", *deployed}
-        ]
-        environment = os.environ | {
-            CODE_PATH: "",
-            "PYTHONPATH": os.pathsep.join(dict.fromkeys([*entries, *inherited])),
-        }
-        command = [sys.executable, "-P", "-m", __spec__.name, str(data_dir), app_path, str(writing)]
-        command += [] if working_dir is None else [working_dir]
-        try:
-            # The answer comes on a pipe of its own, since the app may print when it is imported
-            self._process = subprocess.Popen(  # noqa: S603 - this interpreter, this module
-                command, env=environment, pass_fds=(writing,), stdin=subprocess.DEVNULL, stdout=2
-            )
-        except BaseException:
-            os.close(reading)
-            raise
-        finally:
-            os.close(writing)
-        self._answer = os.fdopen(reading, "rb")
+        arguments = [str(data_dir), app_path, *([] if working_dir is None else [working_dir])]
+        self._process, self._answer = start_importer(__spec__.name, arguments, entries)
 
     def wait(self) -> DeployedCode:
         """Return the manifest once the copy is complete.
@@ -241,6 +219,44 @@ class CodeCopier:
             self._process.kill()
             self._process.wait()
         self._answer.close()
+
+
+def start_importer(
+    module: str, arguments: Sequence[str], entries: Sequence[str], deployed: Sequence[str] = ()
+) -> tuple[subprocess.Popen[bytes], BinaryIO]:
+    """Run a module in a process that imports an app as a new deployment would.
+
+    Args:
+        module: gets the file descriptor of a pipe as its first argument, and answers there, since
+            the app may print when it is imported.
+        arguments: the other arguments.
+        entries: what the app is imported from, beside installed packages.
+        deployed: the entries of a copy, which come first.
+
+    Returns:
+        The process, and the reading end of the pipe.
+    """
+    inherited = [
+        entry
+        for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        if entry not in {"", *code_path()}
+    ]
+    environment = os.environ | {
+        CODE_PATH: os.pathsep.join(deployed),
+        "PYTHONPATH": os.pathsep.join(dict.fromkeys([*entries, *inherited])),
+    }
+    reading, writing = os.pipe()
+    command = [sys.executable, "-P", "-m", module, str(writing), *arguments]
+    try:
+        process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
+            command, env=environment, pass_fds=(writing,), stdin=subprocess.DEVNULL, stdout=2
+        )
+    except BaseException:
+        os.close(reading)
+        raise
+    finally:
+        os.close(writing)
+    return process, os.fdopen(reading, "rb")
 
 
 def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> DeployedCode:
@@ -597,9 +613,9 @@ def _is_changed(file: CopiedFile) -> bool:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Import an app, copy its code, and write the result to a file descriptor."""
     parser = argparse.ArgumentParser(description="Copies an app's code into a data directory.")
+    parser.add_argument("fd", type=int)
     parser.add_argument("data", type=Path)
     parser.add_argument("app")
-    parser.add_argument("fd", type=int)
     parser.add_argument("working_dir", nargs="?")
     options = parser.parse_args(arguments)
     try:

@@ -30,6 +30,8 @@ from raytx.orchestrator.deploy.attachment import (
     import_app,
     unreachable,
 )
+from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.definitions import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.exposure import exposure_warnings
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.node_checks import (
@@ -67,6 +69,7 @@ from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
+    Definitions,
     DeploymentRecord,
     DirectoryLock,
     Place,
@@ -145,10 +148,11 @@ class HostedDeployment:
         data = self._place.data
         return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
 
-    def serve(self, unused: Callable[[], None] | None = None) -> None:
+    def serve(self, definitions: Definitions, unused: Callable[[], None] | None = None) -> None:
         """Let clients in, and write the gateway's address to the data directory.
 
         Args:
+            definitions: of the app; they are stored before a client can begin a transaction.
             unused: see `Gateway`; None for a deployment that stays without users.
         """
         self._gateway = open_gateway(self._place, self.record, unused)
@@ -157,6 +161,7 @@ class HostedDeployment:
             processes=own_processes(),
             servers=server_pids(),
             gateway=self._gateway.address,
+            definitions=definitions,
         )
 
     def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
@@ -252,17 +257,21 @@ def start_deployment(
     """
     place = place_at(data_dir)
     app = checked_app(app_path, settings)
-    warnings = [*_prepare(place, app), *(supervision.code.warnings if supervision.code else [])]
+    code = supervision.code
+    warnings = [*_prepare(place, app), *(code.warnings if code else [])]
+    definitions = definitions_of(app, app_path, code.digest if code else "")
+    check = partial(check_deploy, place, app_path, code, import_path(), progress)
     with contextlib.ExitStack() as undo:
         if lock is None:
             lock = place.lock()
             undo.callback(lock.release)
         place.hold(supervision.must_stop)
         undo.callback(place.release)
+        check(definitions=definitions)
         last = clean_up(place)
         manifest = place.create_stores(app.by_service, progress)
         settings = settings or make_settings(**place.settings())
-        record = new_record(manifest.log, app, app_path, settings, supervision)
+        record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         place.begin_run(record.run)
         place.write_record(record)
         undo.callback(place.write_record, stopped(record))
@@ -271,17 +280,20 @@ def start_deployment(
             join(address, None) if address else _open_head(place, record, app, dashboard=dashboard)
         )
         undo.callback(leave)
-        launcher = Launcher(place, record, app, head)
+        launcher = Launcher(place, record, app, head, definitions)
         launcher.check_nodes(progress)
         place.write_record(record := on_head(record, head, warnings))
         if last is not None and not last.own_head:
             kill_actors(last.namespace, actor_names(last))
+        if last is not None and last.address:
+            # The actors of a killed supervisor could begin transactions until now
+            check(definitions=definitions)
         undo.callback(kill_actors, record.namespace, actor_names(record))
         deployment = HostedDeployment(place, record, app, lock)
         launcher.create_all(progress)
         launcher.await_serving(progress)
         keep_warm_workers()
-        deployment.serve(supervision.unused)
+        deployment.serve(definitions, supervision.unused)
         undo.pop_all()
     atexit.register(deployment.stop)
     return deployment
@@ -433,7 +445,13 @@ def _modules(app: App, app_path: str) -> list[str]:
 
 
 def new_record(
-    log_uuid: str, app: App, app_path: str, settings: Settings, supervision: Supervision
+    place: Place,
+    log_uuid: str,
+    app: App,
+    app_path: str,
+    settings: Settings,
+    *,
+    supervision: Supervision,
 ) -> DeploymentRecord:
     """Return the record of a new run; raises E_CONFIG where its tracing cannot be loaded."""
     check_tracing(settings.tracing)
@@ -455,6 +473,8 @@ def new_record(
         services=[service.name for service in app.services],
         shards=settings.shards,
         input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
+        # Until the new run serves
+        definitions=stored_definitions(place),
     )
 
 
@@ -491,10 +511,14 @@ class Launcher:
         record: of the run.
         app: the app that runs.
         head: the cluster that this process is connected to.
+        definitions: of the app, to be stored once the actors serve.
     """
 
-    def __init__(self, place: Place, record: DeploymentRecord, app: App, head: Head) -> None:
+    def __init__(
+        self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
+    ) -> None:
         self.place, self.record, self._app, self._head = place, record, app, head
+        self.definitions = definitions
         self.settings = Settings.model_validate(record.settings)
         self._handles: dict[str, Any] = {}
 

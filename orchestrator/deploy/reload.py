@@ -2,7 +2,8 @@
 
 This process checks and copies the code; then the supervisor restarts everything with it. The
 supervisor keeps its process and its lock on the data directory, and clients reconnect by
-themselves. If the new code does not start, the old code runs again.
+themselves. Transactions may begin after this process has checked the code, so the new start checks
+it again. If the new code is refused then, or does not start, the old code runs again.
 """
 
 from __future__ import annotations
@@ -14,19 +15,17 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.deploy.attachment import wait_for_deployment
+from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
-from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
-from raytx.orchestrator.transaction_log.reader import LogReader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
     from pathlib import Path
 
     from raytx.orchestrator.storage.place import DeploymentRecord
-    from raytx.orchestrator.transaction_log.queries import TransactionSummary
 
 RELOAD_SIGNAL = signal.SIGUSR1
 RELOAD_S_MAX = 180.0
@@ -76,8 +75,7 @@ def _reload_here(
         raise DefiniteError(
             ErrorCode.CONFIG, f"the deployment on {place.data} runs on {record.host}: reload there"
         )
-    before = read_code(place.path, record.code)
-    if before is None:
+    if read_code(place.path, record.code) is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
             f"the deployment on {place.data} has no copy of its code: use `raytx down` and "
@@ -88,7 +86,7 @@ def _reload_here(
         wanted = copying.wait()
     if wanted.digest == record.code:
         return None
-    check_open(place, before, wanted)
+    check_deploy(place, record.app, wanted, record.app_path, progress)
     progress("starting everything again with the new code")
     _request(place.path, wanted)
     os.kill(record.owner.pid, RELOAD_SIGNAL)
@@ -109,51 +107,6 @@ def wanted_code(data_dir: Path) -> DeployedCode:
             ErrorCode.CONFIG, "the copy of the new code is missing: repeat `raytx reload`"
         )
     return code
-
-
-def check_open(place: Place, before: DeployedCode, wanted: DeployedCode) -> None:
-    """Refuse code that lacks what open transactions need.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming a version of a saga, or a step with its operation.
-    """
-    with closing(LogReader(place.read_log())) as log:
-        for one in _open(log):
-            if missing := _missing(before, wanted, one.saga, one.version):
-                raise DefiniteError(
-                    ErrorCode.CONFIG,
-                    f"the new code has no {missing}, which transaction {one.transaction} needs: "
-                    "keep it beside the new version of the saga until "
-                    f"`raytx list --state open --saga {one.saga}` is empty",
-                )
-
-
-def _missing(before: DeployedCode, wanted: DeployedCode, saga: str, version: int) -> str:
-    """Return what a version of a saga had before and lacks now, "" if nothing."""
-    steps, name = before.sagas.get(f"{saga} {version}", []), f"saga {saga} version {version}"
-    if f"{saga} {version}" not in wanted.sagas:
-        # Without steps, that version was not deployed before either
-        return name if steps else ""
-    new = wanted.sagas[f"{saga} {version}"]
-    return next(
-        (
-            f"step {one.step} ({one.service}.{one.operation}) in {name}"
-            for one in steps
-            if one not in new
-        ),
-        "",
-    )
-
-
-def _open(log: LogReader) -> Iterator[TransactionSummary]:
-    """Yield one open transaction of every version of a saga."""
-    seen, after = set[tuple[str, int]](), None
-    while page := log.find(TransactionQuery(state="open", limit=LIMIT_MAX, after=after)):
-        for one in page:
-            if (one.saga, one.version) not in seen:
-                seen.add((one.saga, one.version))
-                yield one
-        after = page[-1].transaction
 
 
 def _request(data_dir: Path, wanted: DeployedCode) -> None:

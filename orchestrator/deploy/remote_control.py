@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
-from raytx.orchestrator.deploy.reload import RELOAD_S_MAX, check_open
+from raytx.orchestrator.deploy.reload import RELOAD_S_MAX
 from raytx.orchestrator.deploy.start_stop import KILL_S_MAX, STOP_S_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import import_path
@@ -70,7 +71,7 @@ def reload_cluster(
         wanted = copying.wait()
     if working_dir and wanted.digest == record.code:
         return None
-    check_open(place, before, wanted)
+    check_deploy(place, record.app, wanted, import_path(), progress)
     if not read_lease(place.url).is_held(LEASE_S):
         raise IndefiniteError(
             ErrorCode.UNREACHABLE,

@@ -30,7 +30,7 @@ from raytx.orchestrator.deploy.code_copy import (
     read_code,
     remove_other_code,
 )
-from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, check_open, wanted_code
+from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, wanted_code
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.storage.engines import place_at
@@ -202,10 +202,7 @@ def _reload(
     code: DeployedCode,
     lock: int,
 ) -> NoReturn:
-    """Restart everything with the code that was asked for.
-
-    Where that lacks what open transactions need, the old code starts again.
-    """
+    """Restart everything with the code that was asked for, or else with the old code."""
     asked_to_end = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: asked_to_end.set())
@@ -215,8 +212,6 @@ def _reload(
         raise Stopped
     try:
         wanted = wanted_code(place.path)
-        # From here on no new transaction can begin
-        check_open(place, code, wanted)
     except RaytxError as error:
         _restart(options, lock, code.digest, reload_error=error.message)
     _restart(options, lock, wanted.digest, code_before=code.digest)

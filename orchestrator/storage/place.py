@@ -68,6 +68,44 @@ class Loss(NamedTuple):
         return now_ms - self.at_ms < days * 86_400_000
 
 
+class StepDefinition(msgspec.Struct, frozen=True):
+    """The parts of a step that must not change while its saga's version has open transactions.
+
+    Attributes:
+        service, operation: what it runs.
+        after: the steps that it comes after, sorted; None if an earlier release deployed it.
+        kind: "after_commit", or the kind of its handlers; None likewise.
+    """
+
+    service: str
+    operation: str
+    after: list[str] | None = None
+    kind: str | None = None
+
+
+class SagaDefinition(msgspec.Struct, frozen=True):
+    """One version of a saga: its steps by name, and the order of their rollbacks, if known."""
+
+    steps: dict[str, StepDefinition]
+    rollback_order: str | None = None
+
+
+class Definitions(msgspec.Struct, frozen=True):
+    """The sagas of an app, and the identity of the code that defines them.
+
+    Attributes:
+        app: import path of the app.
+        code: name of its copy; "" without one.
+        source: digest of the packages that define it; None if an earlier release deployed it.
+        sagas: by `name version`.
+    """
+
+    app: str
+    code: str
+    source: str | None
+    sagas: dict[str, SagaDefinition]
+
+
 class DeploymentRecord(msgspec.Struct, frozen=True):
     """`deployment.json`: the deployment that runs on the directory, or ran there last.
 
@@ -104,6 +142,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
             cluster keeps it running until `raytx down`.
         code_before: on a cluster, the copy to run if `code` does not start.
         nodes: on a cluster, how many could run actors when the deployment was started.
+        definitions: of the last run that served, under which transactions may have begun.
     """
 
     schema: int
@@ -134,6 +173,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     on_cluster: bool = False
     code_before: str = ""
     nodes: int = 0
+    definitions: Definitions | None = None
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:
@@ -234,6 +274,10 @@ class Place(ABC):
             DefiniteError: E_STORE_REFUSED.
             IndefiniteError: E_UNREACHABLE, its server does not answer.
         """
+
+    def read_log_of_any_release(self) -> Snapshot:
+        """Like `read_log`, also for a log that no start has migrated yet; it may lack indexes."""
+        return self.read_log()
 
     @abstractmethod
     def read_service(self, name: str) -> Snapshot:

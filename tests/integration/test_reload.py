@@ -114,7 +114,7 @@ def test_what_was_deployed_runs_on_until_it_is_reloaded(data: Path) -> None:
 
         data.with_name("office.py").write_text(APP.replace("version=1", "version=2"))
         refused = raytx(data, "reload", expect=2)
-        assert "send version 1" in json.dumps(refused)
+        assert "saga send version 1" in json.dumps(refused)
         assert stamp() == "first blue"
 
         data.with_name("office.py").write_text(APP.replace("first", "second"))

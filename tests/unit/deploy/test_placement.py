@@ -13,6 +13,7 @@ from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy import deployment
 from raytx.orchestrator.deploy.attachment import actor_names
+from raytx.orchestrator.deploy.definitions import definitions_of
 from raytx.orchestrator.deploy.ray_head import Head
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -42,10 +43,12 @@ def test_an_actor_belongs_to_a_machine_and_not_to_one_life_of_its_raylet(
     monkeypatch.setattr(ray, "remote", lambda _: remote)
     monkeypatch.setattr(ray, "nodes", lambda: nodes)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(get_node_id=lambda: "own"))
+    place, path = DataDirectory(tmp_path), "raytx.actors.shop:app"
     record = deployment.new_record(
-        "log", shop, "raytx.actors.shop:app", Settings(shards=3), deployment.Supervision()
+        place, "log", shop, path, Settings(shards=3), supervision=deployment.Supervision()
     )
-    deployment.Launcher(DataDirectory(tmp_path), record, shop, JOINED).create_all(lambda _: None)
+    launcher = deployment.Launcher(place, record, shop, JOINED, definitions_of(shop, path, ""))
+    launcher.create_all(lambda _: None)
     created = [call.kwargs for call in remote.options.call_args_list]
     assert {one["name"]: list(one.get("resources", {})) for one in created} == {
         name: ["node:10.0.0.7"] for name in actor_names(record)

@@ -1,0 +1,197 @@
+"""Runs the check of `deploy_check` in child processes, for every way to start a deployment.
+
+A builder or a validator may hang or crash. Its transaction is then skipped and left to quarantine,
+so that it cannot keep a deployment from starting.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import tempfile
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from raytx.orchestrator.deploy.code_copy import entries_of, fetch_code, start_importer
+from raytx.orchestrator.deploy.definitions import definitions_of, is_unchanged, stored_definitions
+from raytx.orchestrator.deploy.deploy_check import (
+    NextRequests,
+    check_app,
+    next_requests,
+    unfinished_in,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.import_path import code_path
+from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import directory_errors
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raytx.orchestrator.deploy.code_copy import DeployedCode
+    from raytx.orchestrator.storage.place import Definitions, Place
+
+# How long the app's code may take for one transaction
+TRANSACTION_S_MAX: Final = 5.0
+# After this many transactions have hung or crashed, the remaining ones are skipped too
+SKIPPED_MAX: Final = 3
+
+
+def check_deploy(
+    place: Place,
+    app_path: str,
+    code: DeployedCode | None,
+    entries: Sequence[str],
+    progress: Callable[[str], None] = lambda _: None,
+    *,
+    definitions: Definitions | None = None,
+) -> None:
+    """Refuse code that would change an open transaction.
+
+    The answer is final only while no transaction can begin.
+
+    Args:
+        place: of the deployment.
+        app_path: import path of the new app.
+        code: its copy; None for the files as they are.
+        entries: what it is imported from, beside the copy and installed packages.
+        progress: called with what is being done.
+        definitions: of the new app, if the caller has them: unchanged code then needs no process.
+
+    Raises:
+        DefiniteError: E_CONFIG, naming the saga, the step or field, and the remedy;
+            E_STORE_REFUSED; E_DATA_DIR.
+        IndefiniteError: E_UNREACHABLE: the database does not answer.
+    """
+    before = stored_definitions(place)
+    if place.manifest() is None or is_unchanged(before, definitions):
+        return
+    with closing(place.read_log_of_any_release()) as log:
+        count = len(unfinished_in(log))
+    if not count:
+        return
+    progress(f"checking the code against open transactions ({count:,})")
+    digest = code.digest if code else ""
+    with directory_errors(place.path), tempfile.NamedTemporaryFile(dir=place.path) as requests:
+        task = partial(_Task, str(place.path), requests.name)
+        old = fetch_code(place, before.code) if before and before.code != digest else None
+        if before and old:
+            try:
+                _run(task(before.app, None), entries, entries_of(place.path, old), lambda _: None)
+            except DefiniteError as error:
+                progress(f"requests that are not sent yet cannot be compared: {error.message}")
+        deployed = entries_of(place.path, code) if code else code_path()
+        _run(task(app_path, digest), entries, deployed, progress)
+
+
+class _Task(msgspec.Struct):
+    """The work of a child process.
+
+    Attributes:
+        data: names the place.
+        requests: a file with one `NextRequests` of the previous code in each line.
+        app: import path of the app.
+        code: name of the new code's copy; None to run the previous code, which fills that file.
+        after: the last transaction that was skipped.
+    """
+
+    data: str
+    requests: str
+    app: str
+    code: str | None
+    after: str = ""
+
+
+class _Report(msgspec.Struct, omit_defaults=True):
+    """A line from the child process; the last one says where it stopped."""
+
+    transaction: str = ""
+    is_done: bool = False
+    code: str = ""
+    message: str = ""
+    is_definite: bool = True
+
+
+def _run(
+    task: _Task, entries: Sequence[str], deployed: Sequence[str], progress: Callable[[str], None]
+) -> None:
+    for _ in range(SKIPPED_MAX):
+        task.after = _run_once(task, entries, deployed)
+        if not task.after:
+            return
+        progress(f"transaction {task.after} is not checked: the app's code hangs or crashes on it")
+    progress(f"transactions after {task.after} are not checked either, apart from their steps")
+
+
+def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> str:
+    """Return the transaction on which the process hung or crashed; "" if it did all its work."""
+    last = b"{}"
+    process, pipe = start_importer(
+        __spec__.name, [msgspec.json.encode(task).decode()], entries, deployed
+    )
+    with process, pipe:
+        try:
+            for line in pipe:
+                last = line
+        except BaseException:
+            process.kill()
+            raise
+    report = msgspec.json.decode(last, type=_Report)
+    if report.code:
+        kind = DefiniteError if report.is_definite else IndefiniteError
+        raise kind(ErrorCode(report.code), report.message)
+    if not report.is_done and not report.transaction:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            "app: the process that checks it against open transactions ended with exit code "
+            f"{process.returncode}: see above",
+        )
+    return report.transaction
+
+
+def _main(pipe: int, task: _Task) -> None:
+    os.set_inheritable(pipe, False)
+    try:
+        _work(task, partial(_starting, pipe))
+        _report(pipe, is_done=True)
+    except RaytxError as error:
+        is_definite = isinstance(error, DefiniteError)
+        _report(pipe, code=error.code, message=error.message, is_definite=is_definite)
+    # Threads that the app has started must not keep the process alive
+    os._exit(0)
+
+
+def _work(task: _Task, starting: Callable[[str], None]) -> None:
+    app, place = load_app(task.app), place_at(task.data)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    with Path(task.requests).open("ab" if task.code is None else "rb") as file:
+        if task.code is None:
+            for requests in next_requests(place, app, task.after, starting):
+                file.write(msgspec.json.encode(requests) + b"\n")
+                # The next transaction may end this process
+                file.flush()
+        else:
+            decode = msgspec.json.Decoder(NextRequests).decode
+            previous = (decode(line) for line in file if line.endswith(b"\n"))
+            definitions = definitions_of(app, task.app, task.code)
+            check_app(place, app, definitions, previous, after=task.after, starting=starting)
+
+
+def _starting(pipe: int, transaction: str) -> None:
+    _report(pipe, transaction=transaction)
+    # The signal's default action ends the process even in a loop that holds the GIL
+    signal.setitimer(signal.ITIMER_REAL, TRANSACTION_S_MAX if transaction else 0)
+
+
+def _report(pipe: int, **fields: Any) -> None:
+    os.write(pipe, msgspec.json.encode(_Report(**fields)) + b"\n")
+
+
+if __name__ == "__main__":
+    _main(int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=_Task))
