@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
-from ray.exceptions import RayActorError, RayError
+from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.orchestrator.core.admission import newest
@@ -33,6 +33,7 @@ from raytx.orchestrator.deploy.attachment import (
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.definitions import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.exposure import exposure_warnings
+from raytx.orchestrator.deploy.import_probe import ImportProbe
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.node_checks import (
     Node,
@@ -435,13 +436,14 @@ def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: b
 
 
 def _modules(app: App, app_path: str) -> list[str]:
-    """Return the modules of all actors: every worker imports them before it knows its actor."""
+    """Return the modules that every worker imports before it knows its actor.
+
+    A user's app is not among them: its asyncio clients must bind to a service's event loop, and
+    Ray replaces a worker whose import raises again and again, without reporting it.
+    """
     classes = (service.actor_class() for service in app.services)
-    return list(
-        dict.fromkeys(
-            [__name__, app_path.partition(":")[0], *(found.__module__ for found in classes)]
-        )
-    )
+    modules = [__name__, app_path.partition(":")[0], *(found.__module__ for found in classes)]
+    return [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
 
 
 def new_record(
@@ -583,10 +585,26 @@ class Launcher:
         """Wait until the actors that were created serve.
 
         Raises:
-            DefiniteError: E_STORE_REFUSED.
+            DefiniteError: E_CONFIG: the app fails in an actor; E_STORE_REFUSED.
             IndefiniteError: E_UNREACHABLE.
         """
-        _await_serving(self._handles, progress)
+        probe = answer = None
+        try:
+            for is_silent in _await_serving(self._handles, progress):
+                if probe is None and is_silent:
+                    probe = self._create_probe()
+                    answer = probe.problem.remote(self.record.app)
+                if answer is not None and (problem := _import_problem(answer)):
+                    raise _fails_in_actor(problem)
+        finally:
+            if probe is not None:
+                ray.kill(probe)
+
+    def _create_probe(self) -> Any:
+        like = list(self._launches())[-1]
+        placement = _placement(like, self.settings, self._head, is_shared=self.place.is_shared)
+        options = {"num_cpus": 0, **self._environment(), **placement}
+        return ray.remote(ImportProbe).options(**options).remote()
 
     def _launches(self) -> Iterator[_Launch]:
         record = self.record
@@ -628,7 +646,8 @@ def _placement(
     return spread or {"resources": {f"node:{own_address()}": _RESOURCE_SHARE}}
 
 
-def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> None:
+def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> Iterator[bool]:
+    """Ask the actors until all serve; in between, yield whether one of them does not answer."""
     end_s = time.monotonic() + START_S_MAX
     waiting = dict(handles)
     while waiting:
@@ -636,7 +655,7 @@ def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> 
         for name, status in _ask(waiting, STATUS_S):
             last[name] = status
             if status["state"] == "refused":
-                raise DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {_describe(status)}")
+                raise _refusal(name, _describe(status))
             if status["state"] == "failed":
                 raise IndefiniteError(
                     ErrorCode.UNREACHABLE, f"{name} failed to start: {_describe(status)}"
@@ -650,7 +669,37 @@ def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> 
                 ErrorCode.UNREACHABLE, f"not serving after {START_S_MAX:.0f} s: {slow}"
             )
         if waiting:
+            yield any(name not in last or last[name]["state"] == "unreachable" for name in waiting)
             time.sleep(_POLL_S)
+
+
+def _refusal(name: str, detail: str) -> DefiniteError:
+    """The detail of an actor that refuses to serve is an error's code and message."""
+    code, _, message = detail.partition(": ")
+    if message.startswith("app: "):
+        return _fails_in_actor(message)
+    if code in (ErrorCode.CONFIG, ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION):
+        return DefiniteError(ErrorCode(code), f"{name}: {message}")
+    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {detail}")
+
+
+def _import_problem(answer: Any) -> str:
+    """Return the answer of an `ImportProbe`; "" while there is none."""
+    try:
+        return str(ray.get(answer, timeout=0))
+    except GetTimeoutError:
+        return ""
+    except RayError as error:
+        return f"app: the process that imports it ends: {_last_line(error)}"
+
+
+def _fails_in_actor(message: str) -> DefiniteError:
+    return DefiniteError(
+        ErrorCode.CONFIG,
+        f"{message}. This happens only in an actor. Every actor imports the app, outside the main "
+        "thread and within a running event loop: move what fails there into a handler, and check "
+        "the actors' environment",
+    )
 
 
 def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, dict[str, Any]]]:

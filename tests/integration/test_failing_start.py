@@ -1,0 +1,36 @@
+"""A start whose app fails only in the actors ends with the app's error, not at its time limit."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from integration import versions_app
+from raytx.orchestrator.deploy.deployment import _modules, start_deployment
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.data_directory import DataDirectory
+
+
+@pytest.mark.parametrize(
+    ("app", "named"),
+    [
+        ("raises", r"main thread.*fails_in_actors.py, line \d+, in __init__: signal.signal"),
+        ("exits", r"SystemExit: no licence .*fails_in_actors.py, line \d+"),
+        ("dies", "the process that imports it ends"),
+    ],
+)
+def test_the_error_has_the_line_of_the_app(
+    head: None, tmp_path: Path, app: str, named: str
+) -> None:
+    with pytest.raises(DefiniteError, match=f"{named}.*only in an actor") as caught:
+        start_deployment(tmp_path / "data", f"integration.fails_in_actors:{app}")
+    assert caught.value.code == ErrorCode.CONFIG
+    assert DataDirectory(tmp_path / "data").running() is None
+
+
+def test_workers_do_not_import_an_app_before_they_know_their_actor() -> None:
+    assert _modules(versions_app.old, "integration.versions_app:old") == [
+        "raytx.orchestrator.deploy.deployment",
+        "raytx.actors.runtime.actor",
+    ]
