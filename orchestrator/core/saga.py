@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
@@ -215,6 +215,8 @@ class Saga:
     performs: tuple[Step, ...] = field(init=False)
     # The preparing steps that name a step in `after`
     dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
+    # The steps after the commit that do
+    followers: Mapping[str, tuple[Step, ...]] = field(init=False)
     # The preparing steps with their services, stored with every commit: see `steps_of`
     outline: str = field(init=False)
 
@@ -237,14 +239,8 @@ class Saga:
         object.__setattr__(
             self, "performs", tuple(step for step in self.steps if step.after_commit)
         )
-        object.__setattr__(
-            self,
-            "dependents",
-            {
-                name: tuple(step for step in self.prepares if name in step.after)
-                for name in self.by_name
-            },
-        )
+        object.__setattr__(self, "dependents", _after_each(self.by_name, self.prepares))
+        object.__setattr__(self, "followers", _after_each(self.by_name, self.performs))
         object.__setattr__(
             self, "outline", " ".join(f"{step.name}@{step.service}" for step in self.prepares)
         )
@@ -512,6 +508,10 @@ def _layers(saga: str, by_name: Mapping[str, Step]) -> tuple[tuple[str, ...], ..
         placed.update(layer)
         layers.append(layer)
     return tuple(layers)
+
+
+def _after_each(names: Iterable[str], steps: Sequence[Step]) -> dict[str, tuple[Step, ...]]:
+    return {name: tuple(step for step in steps if name in step.after) for name in names}
 
 
 def _ancestors(

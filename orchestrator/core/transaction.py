@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.flow_control import ServiceLoad
 
 NEVER_MS = 1 << 62
-NOT_DECODED = object()
 # So many parked or waiting transactions count as one open transaction at admission
 PARKED_PER_SLOT = 8
 
@@ -110,6 +109,8 @@ class Transaction(msgspec.Struct, eq=False):
     # Those that came before Begun was durable: the key may turn out to be another transaction's
     subscribers: list[Subscriber] = []
     steps: dict[str, StepProgress] = {}
+    # The results that request builders have needed so far, decoded, by step
+    results: dict[str, Any] = {}
     # Steps that have not voted yes
     votes_missing: int = 0
     # Steps to be performed after the commit that have not been sent
@@ -230,8 +231,6 @@ class StepProgress(msgspec.Struct, eq=False):
     request: bytes = b""
     # The stored vote
     result: bytes | None = None
-    # The same, decoded for request builders
-    decoded_result: Any = NOT_DECODED
     # Of the last transient answer
     error_code: str = ""
     error_message: str = ""
@@ -376,11 +375,12 @@ def build_request(txn: Transaction, step: Step) -> bytes:
     """
     assert txn.saga is not None
     results: dict[str, Any] = {}
-    for name in txn.saga.ancestors[step.name]:
-        progress = txn.steps[name]
-        if progress.decoded_result is NOT_DECODED:
-            progress.decoded_result = decode_plain(progress.result or b"")
-        results[name] = progress.decoded_result
+    if ancestors := txn.saga.ancestors[step.name]:
+        decoded = txn.results
+        for name in ancestors.difference(decoded):
+            decoded[name] = decode_plain(txn.steps[name].result or b"")
+        is_all = len(decoded) == len(ancestors)
+        results = decoded.copy() if is_all else {name: decoded[name] for name in ancestors}
     request = step.build(Context(txn.id, txn.input, results))
     if len(request) > REQUEST_BYTES_MAX:
         raise BuilderError(f"made a request of {len(request)} bytes, at most {REQUEST_BYTES_MAX}")
@@ -411,7 +411,8 @@ def unknown_results(txn: Transaction, step: Step) -> list[str]:
     """The steps whose results this one reads and that are not known yet."""
     assert txn.saga is not None
     names = []
-    for name in txn.saga.ancestors[step.name]:
+    # Normally a step's own predecessors were known when it was sent
+    for name in txn.saga.ancestors[step.name] if txn.recovered or txn.may_be_parked else step.after:
         progress = txn.steps[name]
         known = progress.phase is _DONE or progress.result is not None
         # The result of a perform that an operator resolved stays unknown

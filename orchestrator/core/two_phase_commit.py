@@ -15,7 +15,7 @@ from raytx.orchestrator.core.flow_control import FlowControl, FlowControlPolicy
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, RollbackOrder
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, RollbackOrder, Step
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -215,16 +215,24 @@ class TwoPhaseCommit:
             self.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
         txn.callers.clear()
 
-    def perform_ready(self, txn: Transaction) -> None:
+    def perform_ready(self, txn: Transaction, acknowledged: Step | None = None) -> None:
         """Send Perform to the steps after the commit whose inputs are known.
 
         A step is parked if it reads the result of a step that an operator resolved: that result
         stays unknown.
+
+        Args:
+            txn: the transaction.
+            acknowledged: the step whose acknowledgement is all that has changed, if that is known.
         """
         assert txn.saga is not None
         if not txn.performs_waiting:
             return
-        for step in txn.saga.performs:
+        steps = txn.saga.performs
+        if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
+            # The results of all prepares are known, so only the direct successors can be ready
+            steps = txn.saga.followers[acknowledged.name]
+        for step in steps:
             progress = txn.steps[step.name]
             if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
                 # One that an earlier incarnation parked has no due time, and is tried again
@@ -436,10 +444,9 @@ class TwoPhaseCommit:
         if txn.state is _COMMITTING:
             if txn.callers or txn.performs_waiting:
                 self.report_outcome(txn)
-                self.perform_ready(txn)
+                self.perform_ready(txn, progress.step)
         elif txn.saga is not None and txn.saga.rollback_order is RollbackOrder.REVERSED:
-            self.finish(txn)
-            return
+            self._rollback_before(txn, progress.step)
         if not txn.unfinished or txn.may_be_parked:
             self.end_if_done(txn)
 
@@ -542,6 +549,13 @@ class TwoPhaseCommit:
         progress.phase = _SENT
         self._send(txn, progress)
 
+    def _rollback_before(self, txn: Transaction, step: Step) -> None:
+        """A step is rolled back: go on with the steps that were prepared before it."""
+        for name in txn.steps if txn.may_be_parked else step.after:
+            progress = txn.steps[name]
+            if progress.phase < _FINISHING and not progress.step.after_commit:
+                self._rollback_in_order(txn, progress)
+
     def _rollback_in_order(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the rollback, unless the saga's order asks for another step's rollback first.
 
@@ -549,11 +563,12 @@ class TwoPhaseCommit:
         """
         assert txn.saga is not None
         if txn.saga.rollback_order is RollbackOrder.REVERSED:
-            for other in txn.steps.values():
-                follows = progress.step.name in txn.saga.ancestors[other.step.name]
+            # A direct successor waits for its own successors, unless it is parked
+            name = progress.step.name
+            for step in txn.saga.prepares if txn.may_be_parked else txn.saga.dependents[name]:
+                other = txn.steps[step.name]
                 if (
-                    follows
-                    and not other.step.after_commit
+                    name in txn.saga.ancestors[step.name]
                     and other.phase is not Phase.DONE
                     and not other.parked
                     and (other.phase is not Phase.WAITING or txn.recovered)
