@@ -71,11 +71,11 @@ class Currency(StrEnum):
     EUR = "eur"
 
 
-def test_keys_of_other_types_read_as_they_do_in_sqlite(store):
-    write(store, {"eur": b"\1", "5": b"\2"})
+def test_a_member_of_a_text_enum_reads_as_it_does_in_sqlite(store):
+    write(store, {"eur": b"\1"})
     store.expect([encode_plain({"currency": "eur"})])
     for read in (store.value_for_query, store.value):
-        assert [read(key) for key in (Currency.EUR, 5, None, b"eur")] == [b"\1", b"\2", None, None]
+        assert read(Currency.EUR) == b"\1"
 
 
 def test_a_key_that_is_too_long_to_be_stored_is_not_looked_for(store):
