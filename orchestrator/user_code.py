@@ -85,9 +85,14 @@ def fresh_context() -> Context:
     Variables that the call sets, and its changes to the decimal context, end with it.
     """
     context = copy_context()
-    # Otherwise `decimal` makes a copy of its default when it is first used, which is cheaper
-    if _is_customised or _DECIMAL in context:
-        context.run(_DECIMAL.set, (_app_decimal or context[_DECIMAL]).copy())
+    # To copy a decimal context takes longer than all the rest. Where the variable is absent,
+    # `decimal` copies its default on first use, so code without decimals does not pay for it.
+    if not _is_customised:
+        if _DECIMAL not in context:
+            return context
+        if len(context) == 1 and _app_decimal is not None:
+            return Context()
+    context.run(_DECIMAL.set, (_app_decimal or context[_DECIMAL]).copy())
     return context
 
 
