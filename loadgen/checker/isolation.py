@@ -16,6 +16,7 @@ other. Sagas as a whole are not serialisable.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
@@ -280,7 +281,8 @@ class _Chain:
 
     def __init__(self, moves: list[_Move]) -> None:
         self.ms: list[int] = []
-        self._values: list[Value] = []
+        self._versions: defaultdict[Value, list[int]] = defaultdict(list)
+        # Milliseconds with several transitions: the value before, and the changes
         self._crowded: list[tuple[Value, list[Value]]] = []
         value: Value = ()
         for ms, group in groupby(
@@ -292,16 +294,26 @@ class _Chain:
             for change in changes:
                 value = _after(value, change)
             self.ms.append(ms)
-            self._values.append(value)
+            self._versions[value].append(len(self.ms))
 
     def versions(self, value: Value) -> list[int]:
         """Return the versions that have this value."""
         first = ABSENT if isinstance(value, str) else (0,) * len(value)
-        return [version for version, known in enumerate([first, *self._values]) if known == value]
+        later = self._versions.get(value, [])
+        return [0, *later] if value == first else later
 
     def between(self, value: Value) -> bool:
         """Return whether some of the transitions of one millisecond can give this value."""
-        return any(_within(value, before, changes) for before, changes in self._crowded)
+        # The turnover never falls: of those that begin with a lower one, only the last can fit
+        turnover = _turnover(value)
+        first = bisect_left(self._crowded, turnover, key=lambda one: _turnover(one[0]))
+        end = bisect_right(self._crowded, turnover, key=lambda one: _turnover(one[0]))
+        return any(_within(value, *self._crowded[at]) for at in range(max(first - 1, 0), end))
+
+
+def _turnover(value: Value) -> int:
+    """Return the units that were ever sold, returned and received; 0 for an order's phase."""
+    return 0 if isinstance(value, str) else sum(value[_FIELDS.index("sold") :])
 
 
 def _within(value: Value, before: Value, changes: list[Value]) -> bool:

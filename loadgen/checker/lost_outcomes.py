@@ -8,6 +8,8 @@ which the deployment finds its losses.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -56,23 +58,23 @@ def settle_losses(
         failovers: the oldest first.
         losses: as the deployment reports them.
     """
+    safe_ms, stopped_ms = [one.safe_ms for one in failovers], [one.stopped_ms for one in failovers]
+    # By failover; -1 is the time before the first one
+    lost: defaultdict[int, list[Operation]] = defaultdict(list)
+    waiting: defaultdict[int, set[str]] = defaultdict(set)
+    reported: defaultdict[int, list[Loss]] = defaultdict(list)
+    for one in history.operations:
+        if one.transaction and one.ended_ms < decided_ms.get(one.transaction, math.inf):
+            lost[bisect_right(safe_ms, one.ended_ms) - 1].append(one)
+        end = bisect_right(stopped_ms, one.ended_ms or math.inf)
+        for number in range(bisect_left(stopped_ms, one.invoked_ms), end):
+            waiting[number].add(one.key)
+    for loss in losses:
+        reported[bisect_right(safe_ms, loss.at_ms) - 1].append(loss)
     found = []
-    ends_ms = [*(one.safe_ms for one in failovers[1:]), math.inf]
-    for (safe_ms, stopped_ms), end_ms in zip(failovers, ends_ms, strict=True):
-        lost = [
-            one
-            for one in history.operations
-            if one.transaction
-            and safe_ms <= one.ended_ms < min(end_ms, decided_ms.get(one.transaction, math.inf))
-        ]
-        waiting = {
-            one.key
-            for one in history.operations
-            if one.invoked_ms <= stopped_ms <= (one.ended_ms or stopped_ms)
-        }
-        reported = [one for one in losses if safe_ms <= one.at_ms < end_ms]
-        found.append(_compare(lost, len(waiting), reported))
-        for one in lost:
+    for number in range(len(failovers)):
+        found.append(_compare(lost[number], len(waiting[number]), reported[number]))
+        for one in lost[number]:
             one.outcome, one.transaction = Answer.UNKNOWN, ""
     return found
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 OPEN_QUOTE: Final = "a quote mark is opened in it and never closed"
+# Lines such as `1","2` each close a quote and open one: each would be read to the file's end
+_ROW_LINES_MAX = 1_000
 _DIGIT, _LETTER = re.compile(r"\d"), re.compile(r"[^\W\d_]")
 
 
@@ -67,7 +69,7 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
     taken: list[str] = []
 
     def take() -> Iterator[str]:
-        for line in chain((first,), lines):
+        for line in chain((first,), islice(lines, _ROW_LINES_MAX - 1)):
             taken.append(line)
             yield line
 

@@ -26,6 +26,8 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
 # Days that were rounded to six decimals are off by up to 0.0432 s
 _SECOND_OFF_MAX = 0.05
+# `_CLOCK` takes quadratic time, and a cell may be a whole row that has another separator
+_DATE_CHARS_MAX = 100
 _COMPACT = re.compile(r"((?:19|20)\d{6})(?:[T ]?(\d{4}(?:\d{2})?Z?|\d\d:\d\d.*))?", re.ASCII)
 _MIDNIGHT = re.compile(r"[T ](?:0?0:00(?::00(?:\.0+)?)?Z?|12:00(?::00)? ?AM)$", re.ASCII)
 _CLOCK = re.compile(
@@ -242,6 +244,8 @@ def _are_serials(found: array[int]) -> bool:
 
 def _date_ns(text: str, order: DateOrder) -> int:
     """Return a date or a time of day in ns; without an offset it is UTC."""
+    if len(text) > _DATE_CHARS_MAX:
+        raise ValueError(f"{text[:40]!r} is not a date")
     if order is DateOrder.YEAR_FIRST and ((compact := _COMPACT.fullmatch(text)) or "-" in text):
         try:
             moment = datetime.fromisoformat("T".join(compact.groups("00")) if compact else text)
