@@ -57,12 +57,14 @@ class ArrivalColumns:
         count: position of the count; -1 where each row is one arrival.
         unit: of the times, where their column's name has it.
         notes: guesses that a user may want to correct.
+        time_name: of the first column of the time; "" without a header.
     """
 
     time: Sequence[int] = (0,)
     count: int = -1
     unit: TimeUnit | None = None
     notes: Sequence[str] = ()
+    time_name: str = ""
 
 
 class _Column:
@@ -144,6 +146,7 @@ def choose_columns(
         -1 if count is None else count.at,
         TimeUnit(unit[1].lower()) if unit else None,
         notes,
+        times[0].name,
     )
 
 

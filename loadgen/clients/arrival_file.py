@@ -102,7 +102,8 @@ def _read(layout: _Layout, form: TableFormat) -> Recorded:
     try:
         starts_ns = times.offsets_ns()
     except ValueError as error:
-        raise TableError(str(error)) from None
+        where = f"column {columns.time_name!r}: " if columns.time_name else ""
+        raise TableError(f"{where}{error}") from None
     notes = [f"--arrivals: {note}" for note in (*columns.notes, *times.notes)]
     return Recorded(starts_ns, counts, count < 0, notes)
 

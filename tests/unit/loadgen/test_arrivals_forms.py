@@ -389,7 +389,7 @@ def day_numbers(decimals, step_s=60):
 )
 def test_a_spreadsheets_rounded_day_numbers_are_not_read_as_seconds(tmp_path, decimals, step_s):
     path = save(tmp_path, day_numbers(decimals, step_s))
-    with pytest.raises(DefiniteError, match=r"looks like a spreadsheet's date.*--time-unit days"):
+    with pytest.raises(DefiniteError, match=r"column 'begun': .* spreadsheet's date.*unit days"):
         read_arrivals(path)
     found = read_arrivals(path, duration_s=10.0, form=TableFormat(time_unit=TimeUnit.DAYS))
     assert found.starts_ns[-1] / NS == pytest.approx(2 * step_s, abs=86_400 / 10**decimals + 0.01)
