@@ -177,6 +177,12 @@ class Connections:
                 problem = f"no whole answer: {error}"
             raise UnknownEffectError(f"{name} at {self.origin}: {problem}") from error
 
+    async def aclose(self) -> None:
+        """Close the connections now; otherwise the end of the event loop closes them."""
+        opened, self._open = self._open, None
+        if opened is not None:
+            await opened.senders.aclose()
+
     async def _sender(self) -> _Sender:
         """The sender of the running event loop: connections cannot change their loop."""
         loop = asyncio.get_running_loop()

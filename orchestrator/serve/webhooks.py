@@ -151,6 +151,8 @@ class Webhooks:
                 with suppress(IndefiniteError):
                     self._save(self._state())
             os.close(lock)
+            for receiver in self._receivers.values():
+                await receiver.connections.aclose()
 
     async def _send_all(self) -> None:
         written = None
@@ -271,7 +273,7 @@ class _Receiver:
     """One URL, which several sagas may share."""
 
     def __init__(self, url: str, signer: Signer) -> None:
-        self._connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
+        self.connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
         # On the event loop's clock; infinite after a 410
         self._paused_until_s = -math.inf
@@ -286,7 +288,7 @@ class _Receiver:
             headers = self._signer.headers(identity, int(time.time()), body)
             headers["Content-Type"] = "application/json"
             async with asyncio.timeout(ANSWER_S_MAX):
-                answer = await self._connections.send(headers, body)
+                answer = await self.connections.send(headers, body)
         if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
             return ""
         if answer.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
@@ -298,7 +300,7 @@ class _Receiver:
                 "the webhook URL of %s at %s answered 410 Gone and is disabled. Its outcomes are "
                 "kept: correct or remove the URL, and restart the server",
                 saga,
-                self._connections.origin,
+                self.connections.origin,
             )
         return f"status {answer.status}"
 

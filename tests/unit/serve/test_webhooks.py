@@ -77,12 +77,13 @@ class Receiver:
     """A program that gets webhooks; the next answers have these statuses, then 204."""
 
     def __init__(self):
-        self.got, self.statuses = [], []
+        self.got, self.statuses, self.transports = [], [], set()
         self.headers = {"Location": "/elsewhere"}
         # Requests to /outcomes/slow wait for it
         self.released = asyncio.Event()
 
     async def answer(self, request):
+        self.transports.add(request.transport)
         body = await request.read()
         if request.path.endswith("/slow"):
             await self.released.wait()
@@ -398,3 +399,13 @@ async def test_results_have_the_json_form_of_their_model(log, receiver):
         await receiver.wait_for(1)
     sent = json.loads(receiver.got[0][2])["data"]["results"]
     assert sent == {"step": {"paidAmount": "19.90", "lasts": 60.0}}
+
+
+async def test_connections_are_closed_at_the_end(log, receiver):
+    webhooks = sender(log, {"*": receiver.url})
+    async with webhooks:
+        await until(lambda: note(log))
+        log.decide(1)
+        await until(lambda: waiting_after(log, 1) == [])
+    (transport,) = receiver.transports
+    await until(transport.is_closing)
