@@ -78,7 +78,10 @@ def check_deploy(
         return
     progress(f"checking the code against open transactions ({count:,})")
     digest = code.digest if code else ""
-    with directory_errors(place.path), tempfile.NamedTemporaryFile(dir=place.path) as requests:
+    with (
+        directory_errors(place.path),
+        tempfile.NamedTemporaryFile(prefix=".requests-", dir=place.path) as requests,
+    ):
         task = partial(_Task, str(place.path), requests.name)
         old = fetch_code(place, before.code) if before and before.code != digest else None
         if before and old:

@@ -147,7 +147,11 @@ class _Supervisor:
             self._exit(code)
 
     def _supervise(self) -> None:
-        self._code = self._choose_code(self._wanted(self._read_patiently()))
+        running = self._wanted(self._read_patiently())
+        self._code = self._choose_code(running)
+        if running is not None and not (self._has_started[0] or self._code.working_dir):
+            # Another installed app must be refused now, not when the other supervisors are gone
+            check_deploy(self._place, running.app, self._code, import_path(), self._progress)
         entries = entries_of(self._place.path, self._code)
         os.environ[CODE_PATH] = os.pathsep.join(entries)
         self._progress(f"joining Ray at {self._options.address}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from integration.two_machines import WAIT_S_MAX, Site, draw
+from integration.two_machines import APP, WAIT_S_MAX, Site, draw
 from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
 from raytx import connect
 from raytx.orchestrator.deploy.attachment import POLL_S
@@ -51,3 +51,41 @@ def test_one_client_lives_through_a_cut_off_node_a_reload_and_a_lost_head(site: 
         assert draw(client, 4)["colour"] == "green"
     assert bring_down(place)
     assert place.record().state == "stopped"
+
+
+def test_no_supervisor_starts_code_that_would_change_an_open_transaction(site: Site) -> None:
+    head, worker, place = site.head, site.worker, place_at(site.url)
+    up, refusal = "up --address auto --app ticket_desk:app", "step 'draw' was removed or renamed"
+    renamed = APP.replace('Step(name="draw",', 'Step(name="pull", operation="draw",')
+    waiting = APP.replace("import App,", "import App, NotYet,").replace(
+        "-> Ticket:\n", "-> Ticket | NotYet:\n        return NotYet()\n"
+    )
+
+    def install(ip: str, source: str) -> None:
+        (site.home(ip) / "ticket_desk.py").write_text(source)
+        (site.home(ip) / "colour.txt").write_text("red")
+
+    for ip in (head, worker):
+        site.plug_in(ip)
+        install(ip, waiting)
+    site.raytx(worker, up)
+    with connect(site.url) as client:
+        handle = client.submit("draw", {}, key="k1")
+        until_s = time.monotonic() + WAIT_S_MAX
+        while "preparing" not in site.raytx(worker, "list").stdout:
+            assert time.monotonic() < until_s
+
+        install(head, renamed)
+        assert refusal in site.raytx(head, up, 2).stderr
+        assert refusal in site.raytx(head, "reload", 2).stderr
+
+        install(head, APP)
+        install(worker, renamed)
+        assert bring_down(place)
+        assert refusal in site.raytx(worker, up, 2).stderr
+        assert place.running() is None
+
+        install(worker, APP)
+        site.raytx(worker, up)
+        assert handle.outcome(WAIT_S_MAX).results["draw"]["number"] == 1
+    assert bring_down(place)

@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from raytx import connect
+from raytx import DefiniteError, connect
+from raytx.orchestrator.deploy import reload
+from raytx.orchestrator.storage.data_directory import DataDirectory
 
 RUN_S_MAX = 120.0
 APP = """
@@ -81,7 +83,9 @@ def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     raytx(tmp_path / "data", "down")
 
 
-def test_what_was_deployed_runs_on_until_it_is_reloaded(data: Path) -> None:
+def test_what_was_deployed_runs_on_until_it_is_reloaded(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gate, closed = data.with_name("gate"), data.with_name("closed")
     gate.touch()
     with connect(data) as client:
@@ -115,6 +119,14 @@ def test_what_was_deployed_runs_on_until_it_is_reloaded(data: Path) -> None:
         data.with_name("office.py").write_text(APP.replace("version=1", "version=2"))
         refused = raytx(data, "reload", expect=2)
         assert "saga send version 1" in json.dumps(refused)
+        assert stamp() == "first blue"
+
+        # As if the transaction had begun after the command's own check
+        monkeypatch.setattr(reload, "check_deploy", lambda *_: None)
+        renamed = APP.replace('name="stamp"', 'name="frank", operation="stamp"')
+        data.with_name("office.py").write_text(renamed)
+        with pytest.raises(DefiniteError, match=r"old code runs again: .* 'stamp' was removed"):
+            reload.reload_code(DataDirectory(data))
         assert stamp() == "first blue"
 
         data.with_name("office.py").write_text(APP.replace("first", "second"))
