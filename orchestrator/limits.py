@@ -86,26 +86,28 @@ def is_open_ended(model: type[BaseModel]) -> bool:
     except (PydanticUserError, RecursionError):
         # It has a type without a JSON schema, so it may
         return True
-    return not _is_bounded(schema, schema.get("$defs", {}), frozenset())
+    return not _is_bounded(schema, schema.get("$defs", {}), {})
 
 
-def _is_bounded(node: Any, definitions: Mapping[str, Any], inside: frozenset[str]) -> bool:
+def _is_bounded(node: Any, definitions: Mapping[str, Any], known: dict[str, bool]) -> bool:
     if not isinstance(node, dict):
         return False
     if "$ref" in node:
         name = node["$ref"].rpartition("/")[2]
-        return name not in inside and _is_bounded(
-            definitions.get(name), definitions, inside | {name}
-        )
+        # Each model is examined once; one that is met again meanwhile contains itself
+        if name not in known:
+            known[name] = False
+            known[name] = _is_bounded(definitions.get(name), definitions, known)
+        return known[name]
     alternatives = [one for word in ("anyOf", "oneOf", "allOf") for one in node.get(word, ())]
     if alternatives:
-        return all(_is_bounded(one, definitions, inside) for one in alternatives)
+        return all(_is_bounded(one, definitions, known) for one in alternatives)
     if node.get("type") == "object":
         # A map without a schema for its values takes any
         others = node.get("additionalProperties", "properties" not in node)
         parts = [*node.get("properties", {}).values(), *([] if others is False else [others])]
-        return all(_is_bounded(one, definitions, inside) for one in parts)
+        return all(_is_bounded(one, definitions, known) for one in parts)
     if node.get("type") == "array":
         parts = [*node.get("prefixItems", ()), *([node["items"]] if "items" in node else ())]
-        return bool(parts) and all(_is_bounded(one, definitions, inside) for one in parts)
+        return bool(parts) and all(_is_bounded(one, definitions, known) for one in parts)
     return "type" in node or "enum" in node or "const" in node
