@@ -6,6 +6,8 @@ from datetime import UTC, datetime, tzinfo
 from typing import TYPE_CHECKING, NamedTuple
 from zoneinfo import ZoneInfo
 
+from raytx.orchestrator.admin.number_text import plain_number
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
@@ -69,18 +71,18 @@ def saga_metrics(
     if recent is None or since_start is None:
         return []
     names = {*sagas, *since_start.totals("transactions", "saga", "shard-")}
-    rows = []
-    for name in sorted(names):
-        outcomes = since_start.totals("transactions", "outcome", "shard-", saga=name)
-        codes = since_start.totals("transactions", "code", "shard-", saga=name, outcome="aborted")
+    rows, recents = [], recent.by("saga", names)
+    for name, whole in since_start.by("saga", sorted(names)).items():
+        outcomes = whole.totals("transactions", "outcome", "shard-")
+        codes = whole.totals("transactions", "code", "shard-", outcome="aborted")
         count = outcomes.total()
         share = f" ({number(100 * outcomes['aborted'] / count)} %)" if outcomes["aborted"] else ""
         cells = [
-            number(recent.rate("transactions", "shard-", saga=name)),
+            number(recents[name].rate("transactions", "shard-")),
             number(outcomes["committed"]),
             f"{number(outcomes['aborted'])}{share}",
-            milliseconds(since_start.quantile("decide_ms", 0.5, "shard-", saga=name)),
-            milliseconds(since_start.quantile("decide_ms", 0.99, "shard-", saga=name)),
+            milliseconds(whole.quantile("decide_ms", 0.5, "shard-")),
+            milliseconds(whole.quantile("decide_ms", 0.99, "shard-")),
         ]
         rows.append(SagaMetrics(name, cells, max(codes, key=codes.__getitem__, default="")))
     return rows
@@ -138,7 +140,7 @@ def number(value: float | None) -> str:
         return UNKNOWN
     if value == int(value) or value >= _TEN:
         return f"{value:,.0f}"
-    return f"{value:.1f}" if value >= 1 else f"{value:.2g}"
+    return f"{value:.1f}" if value >= 1 else plain_number(value, 2)
 
 
 def milliseconds(value: float | None) -> str:

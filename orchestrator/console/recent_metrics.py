@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, deque
+from copy import copy
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.orchestrator.console.svg import Plot, Series, plot
@@ -118,6 +119,14 @@ class MetricsWindow:
         count = sum(one["count"] for one in found)
         return sum(one["sum"] for one in found) / count if count else None
 
+    def by(self, label: str, values: Iterable[str]) -> dict[str, MetricsWindow]:
+        """For each value of a label, a window with only its series; made in one pass."""
+        windows = {value: copy(self) for value in values}
+        before, after = (_split(one, label, windows) for one in (self._before, self._after))
+        for value, window in windows.items():
+            window._before, window._after = before[value], after[value]  # noqa: SLF001 - its own class
+        return windows
+
     def _of(self, actors: str) -> dict[str, ActorMetrics]:
         return {name: metrics for name, metrics in self._after.items() if name.startswith(actors)}
 
@@ -197,6 +206,21 @@ def _line(points: Iterable[Point], field: str) -> list[tuple[int, float | None]]
             line.append((point.at_ms, None))
         line.append((point.at_ms, getattr(point, field)))
     return line
+
+
+def _split(
+    by_actor: dict[str, ActorMetrics], label: str, values: Iterable[str]
+) -> dict[str, dict[str, ActorMetrics]]:
+    parts = {
+        value: {actor: metrics | {"metrics": {}} for actor, metrics in by_actor.items()}
+        for value in values
+    }
+    for actor, metrics in by_actor.items():
+        for name, found in (metrics.get("metrics") or {}).items():
+            for one in found:
+                if one.get(label) in parts:
+                    parts[one[label]][actor]["metrics"].setdefault(name, []).append(one)
+    return parts
 
 
 def _added(counts: list[int], more: Sequence[int], sign: int) -> list[int]:

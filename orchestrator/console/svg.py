@@ -52,6 +52,11 @@ class Line(NamedTuple):
     path: str
     last: float | None
 
+    @property
+    def last_text(self) -> str:
+        """The last value for people."""
+        return "unknown" if self.last is None else plain_number(self.last)
+
 
 class Plot(NamedTuple):
     """A chart; `summary` describes it for screen readers."""
@@ -106,9 +111,7 @@ def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_
     lines = [
         Line(one.name, one.kind, _path(one, begin_ms, end_ms, top), _last(one)) for one in series
     ]
-    summary = "; ".join(
-        f"{one.name} {'unknown' if one.last is None else plain_number(one.last)}" for one in lines
-    )
+    summary = "; ".join(f"{one.name} {one.last_text}" for one in lines)
     return Plot(
         title,
         unit,

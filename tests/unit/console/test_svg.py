@@ -2,11 +2,18 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.console.formatting import UNKNOWN, number, size
-from raytx.orchestrator.console.recent_metrics import KEPT_MS, RecentMetrics, Sample, plots
+from raytx.orchestrator.console.formatting import UNKNOWN, number, saga_metrics, size
+from raytx.orchestrator.console.recent_metrics import (
+    KEPT_MS,
+    MetricsWindow,
+    RecentMetrics,
+    Sample,
+    plots,
+)
 from raytx.orchestrator.console.svg import HEIGHT, LEFT, RIGHT, TOP, WIDTH, Series, axis_end, plot
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from unit.growth import LINEAR, growth
 
 
 def test_a_line_fills_its_plot_and_breaks_at_gaps():
@@ -128,3 +135,29 @@ def test_numbers_have_no_exponent(value, labels, summary):
     drawn = plot("Rate", "/s", [Series("a", "good", [(0, value)])], begin_ms=0, end_ms=1_000)
     assert [tick.label for tick in drawn.y_ticks] == labels
     assert drawn.summary.endswith(f"a {summary}")
+
+
+def test_the_table_of_sagas_takes_work_in_proportion_to_their_number():
+    def prepare(count):
+        def sample(at_ms):
+            figures, took_ms = MetricsSnapshot(0), Histogram()
+            took_ms.observe(3.0)
+            for saga in range(count):
+                labels = {"saga": f"s{saga:03}", "outcome": "aborted"}
+                figures.value("transactions", saga * at_ms // 1_000, **labels, code=f"NO_{saga}")
+                figures.histogram("decide_ms", took_ms, **labels)
+            status = {"name": "shard-0", "figures": figures.plain() | {"at_ms": at_ms}}
+            return Sample(at_ms, [status])
+
+        recent = MetricsWindow(sample(1_000), sample(2_000))
+        whole = MetricsWindow(None, sample(2_000))
+
+        def draw():
+            idle, *rows = saga_metrics(recent, whole, ["idle"])
+            assert idle == ("idle", ["0", "0", "0", UNKNOWN, UNKNOWN], "")
+            assert (len(rows), rows[7].code) == (count, "NO_7")
+            assert rows[7].cells[:3] == ["7", "0", "14 (100 %)"]
+
+        return draw
+
+    assert growth(prepare, 10) < LINEAR
