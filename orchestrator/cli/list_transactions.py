@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -95,9 +95,7 @@ def list_transactions(
                 msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
             )
             print_note("" if found else unknown_code_hint(query.code, log))
-        plain = [
-            redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in found
-        ]
+        plain = [_plain(one) for one in found]
         table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
         print_result(
             {"transactions": plain}, table if found else "no transaction matches", as_json=as_json
@@ -142,6 +140,16 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
     for one in found:
         table.add_row(*(cells[header](one) for header in headers))
     return table
+
+
+def _plain(one: TransactionSummary) -> dict[str, Any]:
+    # Scripts unpack these arrays, so they keep their length when the record gains a field
+    parked = [
+        [step.transaction, step.step, step.code, step.message, step.at_ms, step.service]
+        for step in one.parked_steps
+    ]
+    found = msgspec.to_builtins(one) | {"parked_steps": [["parked", *step] for step in parked]}
+    return {**redact(found), "transaction": one.transaction}
 
 
 def _state(one: TransactionSummary) -> Text:

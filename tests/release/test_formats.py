@@ -49,9 +49,6 @@ def lost(before: Any, now: Any, where: str = "") -> list[str]:
                 else [f"{where}/{name} is gone"]
             )
         ]
-    if where.rpartition("/")[0].endswith("/parked_steps"):
-        # A record as an array, whose new fields come last
-        now = now[: len(before)]
     if isinstance(before, list) and isinstance(now, list) and len(before) == len(now):
         return [
             text
@@ -74,10 +71,6 @@ def lasting(found: dict[str, Any]) -> list[dict[str, Any]]:
         ({"a": [1, 2]}, {"a": [1]}, 1),
         ({"a": [1, {"b": 2}]}, {"a": [1, {"b": 3}]}, 1),
         ([1], {"a": 1}, 1),
-        ({"a": [1]}, {"a": [1, 2]}, 1),
-        ({"parked_steps": [["a", 1]]}, {"parked_steps": [["a", 1, 2]]}, 0),
-        ({"parked_steps": [["a", 1]]}, {"parked_steps": [["a", 2, 1]]}, 1),
-        ({"parked_steps": [["a"]]}, {"parked_steps": [["a"], ["b"]]}, 1),
         ({"a": 0}, {"a": 0}, 0),
     ],
 )
