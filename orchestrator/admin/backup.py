@@ -148,7 +148,8 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         # Otherwise a service was added, or other code deployed, since the first look.
         if (now_manifest, now_record.code if now_record else "") == (manifest, code):
             snapshots.sort(key=lambda snapshot: snapshot.size)
-            return _Moment(taken_ms, manifest, record, snapshots)
+            # A run that began to serve meanwhile has stored the definitions of its sagas
+            return _Moment(taken_ms, manifest, now_record, snapshots)
         for snapshot in snapshots:
             snapshot.close()
 
