@@ -4,7 +4,6 @@ site_dir: build/site
 exclude_docs: |
   *.py
   __pycache__/
-hooks: [docs/mkdocs_hooks.py]
 extra_css: [site.css]
 
 theme:

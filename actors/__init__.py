@@ -1,5 +1,4 @@
-# Where the working directory is a checkout, `import actors` finds this file: it returns
-# `raytx.actors` then, so that there is one copy of every module
+# Imported under the first release's name: share the modules of the package in raytx
 if __name__ == "actors":
     from raytx.old_names import alias
 

@@ -1,4 +1,4 @@
-# Imported as `loadgen` from a checkout: share the module objects of `raytx.loadgen`
+# Imported under the first release's name: share the modules of the package in raytx
 if __name__ == "loadgen":
     from raytx.old_names import alias
 

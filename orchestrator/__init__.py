@@ -63,7 +63,7 @@ def __getattr__(name: str) -> object:
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-# A checkout is the working directory: still one copy of every module
+# Imported under the first release's name: share the modules of the package in raytx
 if __name__ == "orchestrator":
     from raytx.old_names import alias
 

@@ -48,7 +48,7 @@ _VALUES_MAX = 2_000
 # Shorter secrets are not removed: they are part of many texts
 _SECRET_CHARS_MIN = 3
 
-_ROOT = Path(__file__).resolve().parents[1]
+_ROOT = Path(__file__).parents[1]
 _OWN = tuple(f"{_ROOT / package}/" for package in ("orchestrator", "actors", "loadgen"))
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")

@@ -145,9 +145,6 @@ def layer_of(name: str) -> int:
 def wrong_imports(source: Source) -> list[str]:
     """Imports of what stands below the module in `LAYERS`."""
     path, tree, _ = source
-    if path.is_relative_to("orchestrator/public"):
-        # What `import raytx` offers comes from everywhere
-        return []
     own = layer_of(".".join(path.with_suffix("").parts).removesuffix(".__init__"))
     return [
         f"{path} imports {name}"

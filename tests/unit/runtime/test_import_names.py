@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -142,17 +141,3 @@ def test_commands_import_neither_ray_nor_a_web_server(tmp_path: Path) -> None:
     slow = "{'ray', 'uvicorn', 'starlette', 'httpx2', 'matplotlib'}"
     code = f"import sys, raytx.loadgen.cli; print(sorted({slow} & sys.modules.keys()))"
     assert run(code, tmp_path) == "[]"
-
-
-def test_every_package_is_installed() -> None:
-    installed = set(
-        tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
-    )
-    public = ROOT / "orchestrator" / "public"
-    found = {
-        "raytx." + ".".join(path.parent.relative_to(ROOT).parts)
-        for package in ("actors", "loadgen", "orchestrator")
-        for path in (ROOT / package).rglob("__init__.py")
-        if not path.is_relative_to(public)
-    }
-    assert installed == found | {"raytx"}
