@@ -117,10 +117,11 @@ def test_a_pause_is_durable_and_obeyed_by_every_shard(client: Client) -> None:
             client.submit("visit", goes).outcome(WAIT_S)
         assert refused.value.code == ErrorCode.PAUSED
         assert refused.value.retry_after_ms > 0
-        # A repeated act is answered again
-        assert client.submit("visit", goes, key="before").outcome(WAIT_S).committed
         # The shard's successor must know it too
         kill_shard(client)
+        # A repeat is answered. It also waits for the successor: a submit that meets the lost
+        # connection is sent twice, and the refusal of one copy is not definite
+        assert client.submit("visit", goes, key="before").outcome(WAIT_S).committed
     assert [one.service for one in operator.pauses().paused] == ["gate"]
     assert operator.resume(service="gate", who=WHO)
     assert client.submit("visit", goes).outcome(WAIT_S).committed
