@@ -16,17 +16,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.effects import (
+    CoreCall,
     Effects,
     LogEvent,
     Lookup,
     ReplyTo,
     Subscriber,
-    ask_to_retry,
     database_away,
     draining_rejection,
-    reject,
-    reject_disk_full,
-    reject_key_conflict,
     rejection,
     retry_message,
 )
@@ -68,12 +65,12 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.timers import Timers
-from raytx.orchestrator.core.transaction import OpenTransactions, Transaction
+from raytx.orchestrator.core.transaction import OpenTransactions, Stage, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # Bound once: see `two_phase_commit`
-_STORED, _FENCED = AppendStatus.STORED, AppendStatus.FENCED
+_STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, Stage.NEW
 _SHARD_IS_FULL = "the shard admits no more open transactions"
 
 
@@ -136,11 +133,21 @@ class Coordinator:
         self._cancelling: dict[str, Subscriber] = {}
         self._timers = Timers()
         self._open = OpenTransactions()
-        self._protocol = TwoPhaseCommit(self._timers, self._open, flow_control)
+        self._call = CoreCall()
+        self._protocol = TwoPhaseCommit(self._call, self._timers, self._open, flow_control)
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
-        self._recovery = Recovery(self._open, self._protocol, sagas, deployed, quarantine_after)
+        self._recovery = Recovery(
+            self._call,
+            self._open,
+            self._protocol,
+            sagas,
+            services=deployed,
+            quarantine_after=quarantine_after,
+        )
         self._paused = admission.Paused(NOTHING_PAUSED)
-        self._operator_actions = OperatorActions(self._open, self._protocol, self._recovery)
+        self._operator_actions = OperatorActions(
+            self._call, self._open, self._protocol, self._recovery
+        )
 
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
         """Begin transactions, or join those that are already open under their keys."""
@@ -204,15 +211,15 @@ class Coordinator:
         if txn is not None:
             self._join(txn, subscriber)
         elif transaction:
-            effects.lookups.append(Lookup(subscriber, "", transaction))
+            self._call.look_up(Lookup(subscriber, "", transaction))
         elif (problem := admission.check_key(key)) is not None:
-            reject(effects, caller, ErrorCode.INVALID_KEY, problem)
+            self._call.reject(caller, ErrorCode.INVALID_KEY, problem)
         elif (partition := partition_of_key(key)) not in self._open.epochs:
-            ask_to_retry(effects, caller)
+            self._call.ask_to_retry(caller)
         else:
             identity = self._new_id(partition)
             self._cancelling[identity] = subscriber
-            effects.records.append(CancelledKey(identity, key, self._protocol.wall_ms))
+            self._call.append(CancelledKey(identity, key, self._call.wall_ms))
         return effects
 
     def lookup(self, caller: ReplyTo, key: str, transaction: str, now_ms: int) -> Effects:
@@ -222,7 +229,7 @@ class Coordinator:
         if txn is not None:
             self._join(txn, Subscriber(caller, None))
         else:
-            effects.lookups.append(Lookup(Subscriber(caller, None), key, transaction))
+            self._call.look_up(Lookup(Subscriber(caller, None), key, transaction))
         return effects
 
     def loaded(self, lookup: Lookup, stored: StoredTransaction | None, now_ms: int) -> Effects:
@@ -232,12 +239,12 @@ class Coordinator:
         if stored is not None:
             self._recovery.answer(stored, [lookup.subscriber], self.watermark_ms)
         elif lookup.default is not None:
-            effects.outcomes.append((caller, lookup.default))
+            self._call.answer(caller, lookup.default)
         else:
             what = (
                 f"transaction {lookup.transaction}" if lookup.transaction else f"key {lookup.key!r}"
             )
-            reject(effects, caller, ErrorCode.UNKNOWN, f"no {what} in the log")
+            self._call.reject(caller, ErrorCode.UNKNOWN, f"no {what} in the log")
         return effects
 
     def inquire(self, inquiries: Iterable[Inquiry]) -> tuple[list[Command], list[Inquiry]]:
@@ -301,7 +308,7 @@ class Coordinator:
         effects = self._start_call(now_ms)
         self._open.epochs.update(epochs)
         count = self._recovery.take_over(stored)
-        effects.log_events.append(
+        self._call.log(
             LogEvent(
                 "recovered",
                 "INFO",
@@ -320,7 +327,7 @@ class Coordinator:
         for txn in [t for t in self._open.by_id.values() if t.partition in gone]:
             self._hand_over(txn)
         for identity in [i for i in self._cancelling if partition_of(i) in gone]:
-            ask_to_retry(effects, self._cancelling.pop(identity).caller)
+            self._call.ask_to_retry(self._cancelling.pop(identity).caller)
         self._operator_actions.hand_over(gone)
         return effects
 
@@ -390,10 +397,7 @@ class Coordinator:
         }
 
     def _start_call(self, now_ms: int) -> Effects:
-        """Begin a call of the core: what its parts ask for from now on is in these effects."""
-        self._protocol.effects = Effects()
-        self._protocol.now_ms, self._protocol.wall_ms = now_ms, now_ms + self.clock_step_ms
-        return self._protocol.effects
+        return self._call.begin(now_ms, now_ms + self.clock_step_ms)
 
     def _submit(self, caller: ReplyTo, request: SubmitRequest) -> None:
         running = self._open.by_key.get(request.key)
@@ -403,14 +407,14 @@ class Coordinator:
         admitted = self._admit(caller, request)
         if isinstance(admitted, Transaction):
             admitted.callers.append(caller)
-            self._protocol.effects.records.append(admitted.begun)
+            self._call.append(admitted.begun)
         elif admitted.status is OutcomeStatus.RETRY or admitted.code == ErrorCode.INVALID_KEY:
-            self._protocol.effects.outcomes.append((caller, admitted))
+            self._call.answer(caller, admitted)
         else:
             # This may repeat a submit that was accepted before: the log knows, and the refusal is
             # the answer if it was not
             subscriber = Subscriber(caller, fingerprint_of(request.saga, request.input))
-            self._protocol.effects.lookups.append(Lookup(subscriber, request.key, "", admitted))
+            self._call.look_up(Lookup(subscriber, request.key, "", admitted))
 
     def _admit(self, caller: ReplyTo, request: SubmitRequest) -> Transaction | OutcomeMessage:
         """A new transaction, or why there is none.
@@ -451,13 +455,11 @@ class Coordinator:
         """
         if self.log_waits_for:
             return database_away(caller.number, self.log_waits_for)
-        if self._protocol.now_ms < self.drain_until_ms:
+        if self._call.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
         flow_control = self._protocol.flow_control
         if flow_control.open_breakers and (
-            down := flow_control.find_down(
-                self._prepare_services.get(saga, ()), self._protocol.now_ms
-            )
+            down := flow_control.find_down(self._prepare_services.get(saga, ()), self._call.now_ms)
         ):
             return rejection(
                 caller,
@@ -481,7 +483,7 @@ class Coordinator:
     def _new_transaction(
         self, request: SubmitRequest, saga: Saga, business_key: str, partition: int
     ) -> Transaction:
-        wall_ms = self._protocol.wall_ms
+        wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
         begun = Begun(
             self._new_id(partition),
@@ -497,7 +499,7 @@ class Coordinator:
             request.traceparent,
         )
         txn = Transaction(begun, saga, self._open.epochs[partition])
-        txn.deadline_ms = self._protocol.now_ms + duration_ms
+        txn.deadline_ms = self._call.now_ms + duration_ms
         self._open.add(txn)
         return txn
 
@@ -506,23 +508,23 @@ class Coordinator:
 
         Its time is the wall clock's, but always above the watermark.
         """
-        at_ms = max(self._protocol.wall_ms, self.watermark_ms + 1)
+        at_ms = max(self._call.wall_ms, self.watermark_ms + 1)
         self._counter += 1
         return make_id(at_ms, partition, self._open.epochs[partition], self._counter)
 
     def _join(self, txn: Transaction, subscriber: Subscriber) -> None:
         """Have another caller wait for a transaction's outcome, or cancel it."""
-        if not txn.begun_durable:
+        if txn.stage is Stage.NEW:
             # The log may still bind the key to another transaction
             txn.subscribers.append(subscriber)
         elif self._recovery.fits(subscriber, txn.begun):
             self._recovery.join(txn, [subscriber])
         else:
-            reject_key_conflict(self._protocol.effects, subscriber.caller, txn.id)
+            self._call.reject_key_conflict(subscriber.caller, txn.id)
 
     def _on_begun(self, record: Begun, result: AppendResult) -> None:
         txn = self._open.by_id.get(record.transaction)
-        if txn is None or txn.begun_durable:
+        if txn is None or txn.stage is not _NEW:
             return
         if result.status is _STORED and not txn.subscribers:
             self._protocol.start(txn)
@@ -540,9 +542,9 @@ class Coordinator:
         self._open.forget(txn)
         if result.status is AppendStatus.FULL:
             for caller in txn.callers:
-                reject_disk_full(self._protocol.effects, caller)
+                self._call.reject_disk_full(caller)
             for subscriber in subscribers:
-                ask_to_retry(self._protocol.effects, subscriber.caller)
+                self._call.ask_to_retry(subscriber.caller)
         else:
             # The key is bound to another transaction
             assert result.stored is not None, result.status
@@ -555,7 +557,7 @@ class Coordinator:
             return
         if result.decided is None:
             # A lost or foreign log: Begun was durable before anything was decided
-            self._protocol.effects.log_events.append(
+            self._call.log(
                 LogEvent(
                     "unknown_to_log",
                     "CRITICAL",
@@ -574,30 +576,28 @@ class Coordinator:
             self._recovery.answer(result.stored, [subscriber], self.watermark_ms)
             return
         if result.status is AppendStatus.FULL:
-            reject_disk_full(self._protocol.effects, subscriber.caller)
+            self._call.reject_disk_full(subscriber.caller)
             return
-        self._protocol.effects.outcomes.append(
-            (
-                subscriber.caller,
-                OutcomeMessage(
-                    subscriber.caller.number,
-                    record.transaction,
-                    OutcomeStatus.ABORTED,
-                    [],
-                    ErrorCode.CANCELLED,
-                    "cancelled before it was submitted",
-                ),
-            )
+        self._call.answer(
+            subscriber.caller,
+            OutcomeMessage(
+                subscriber.caller.number,
+                record.transaction,
+                OutcomeStatus.ABORTED,
+                [],
+                ErrorCode.CANCELLED,
+                "cancelled before it was submitted",
+            ),
         )
 
     def _on_fenced(self, record: Record) -> None:
         """The log refused a stale epoch: have the shell find the partition's owner."""
         partition = partition_of(record.transaction)
-        self._protocol.effects.fenced.add(partition)
+        self._call.effects.fenced.add(partition)
         self._operator_actions.hand_over({partition})
         cancelling = self._cancelling.pop(record.transaction, None)
         if cancelling is not None:
-            ask_to_retry(self._protocol.effects, cancelling.caller)
+            self._call.ask_to_retry(cancelling.caller)
         txn = self._open.by_id.get(record.transaction)
         if txn is not None:
             self._hand_over(txn)
@@ -606,4 +606,4 @@ class Coordinator:
         """Forget a transaction that another shard owns, and have its callers ask there."""
         self._protocol.forget(txn)
         for caller in (*txn.callers, *(subscriber.caller for subscriber in txn.subscribers)):
-            ask_to_retry(self._protocol.effects, caller)
+            self._call.ask_to_retry(caller)

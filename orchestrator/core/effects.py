@@ -56,6 +56,55 @@ class Effects:
             self.commands[service] += commands
 
 
+class CoreCall:
+    """The call of the core that is under way: its time, and the effects that it has so far.
+
+    The coordinator and its parts share one, so that none of them needs another's attributes.
+
+    Attributes:
+        now_ms: for timers; it never runs backwards.
+        wall_ms: for ids and records; it follows the wall clock when that is set.
+    """
+
+    __slots__ = ("effects", "now_ms", "wall_ms")
+
+    def __init__(self) -> None:
+        self.begin(0, 0)
+
+    def begin(self, now_ms: int, wall_ms: int) -> Effects:
+        self.effects, self.now_ms, self.wall_ms = Effects(), now_ms, wall_ms
+        return self.effects
+
+    def append(self, record: Record) -> None:
+        self.effects.records.append(record)
+
+    def log(self, event: LogEvent) -> None:
+        self.effects.log_events.append(event)
+
+    def look_up(self, lookup: Lookup) -> None:
+        self.effects.lookups.append(lookup)
+
+    def answer(self, caller: ReplyTo, message: OutcomeMessage) -> None:
+        self.effects.outcomes.append((caller, message))
+
+    def ask_to_retry(self, caller: ReplyTo) -> None:
+        self.answer(caller, retry_message(caller))
+
+    def reject(self, caller: ReplyTo, code: str, message: str) -> None:
+        self.answer(caller, rejection(caller, code, message))
+
+    def reject_key_conflict(self, caller: ReplyTo, transaction: str) -> None:
+        message = f"the key is bound to transaction {transaction}, with another saga or input"
+        self.reject(caller, ErrorCode.KEY_CONFLICT, message)
+
+    def reject_disk_full(self, caller: ReplyTo) -> None:
+        message = (
+            "the transaction log's disk is full and nothing was begun: free some space, then "
+            "submit again with the same key"
+        )
+        self.reject(caller, ErrorCode.DISK_FULL, message)
+
+
 class ReplyTo(NamedTuple):
     """Where an answer goes: a client's incarnation and the number of its request."""
 
@@ -100,31 +149,6 @@ class LogEvent(NamedTuple):
     code: str = ""
     message: str = ""
     traceback: str = ""
-
-
-def reject(effects: Effects, caller: ReplyTo, code: str, message: str) -> None:
-    """Refuse a request for good."""
-    effects.outcomes.append((caller, rejection(caller, code, message)))
-
-
-def reject_key_conflict(effects: Effects, caller: ReplyTo, transaction: str) -> None:
-    """Refuse a key that is bound to another saga or input."""
-    message = f"the key is bound to transaction {transaction}, with another saga or input"
-    reject(effects, caller, ErrorCode.KEY_CONFLICT, message)
-
-
-def reject_disk_full(effects: Effects, caller: ReplyTo) -> None:
-    """Refuse a transaction that the log's disk has no room for."""
-    message = (
-        "the transaction log's disk is full and nothing was begun: free some space, then submit "
-        "again with the same key"
-    )
-    reject(effects, caller, ErrorCode.DISK_FULL, message)
-
-
-def ask_to_retry(effects: Effects, caller: ReplyTo) -> None:
-    """Have the client send its request again."""
-    effects.outcomes.append((caller, retry_message(caller)))
 
 
 def rejection(

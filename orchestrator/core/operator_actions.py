@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber, ask_to_retry, reject
+from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.ids import is_id, partition_of
 from raytx.orchestrator.core.messages import ActKind, ActRequest, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.core.records import Act, AppendResult, AppendStatus, Resolved, State
-from raytx.orchestrator.core.transaction import NEVER_MS, Phase
+from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import has_control_characters, is_encodable
 
@@ -36,17 +36,16 @@ _REQUIRED = ("committed", "rolled back")
 
 
 class OperatorActions:
-    """Handles retry, cancel and resolve.
-
-    Args:
-        open_transactions: of the shard.
-        protocol: moves them forward.
-        recovery: reports outcomes to callers.
-    """
+    """Handles retry, cancel and resolve."""
 
     def __init__(
-        self, open_transactions: OpenTransactions, protocol: TwoPhaseCommit, recovery: Recovery
+        self,
+        call: CoreCall,
+        open_transactions: OpenTransactions,
+        protocol: TwoPhaseCommit,
+        recovery: Recovery,
     ) -> None:
+        self._call = call
         self._open, self._protocol, self._recovery = open_transactions, protocol, recovery
         # The callers of each record that is on its way to the log
         self._callers: dict[Act | Resolved, list[ReplyTo]] = {}
@@ -55,16 +54,14 @@ class OperatorActions:
         """Check an action and append its record; it is done when the record is durable."""
         txn = self._open.by_id.get(request.transaction)
         if (problem := _problem_of(request)) is not None:
-            reject(self._protocol.effects, caller, ErrorCode.INVALID_INPUT, problem)
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
         elif not self._open.holds(request.transaction) or (
-            txn is not None and not txn.begun_durable
+            txn is not None and txn.stage is Stage.NEW
         ):
-            ask_to_retry(self._protocol.effects, caller)
+            self._call.ask_to_retry(caller)
         elif txn is None:
             # It has ended or does not exist: the log knows which
-            self._protocol.effects.lookups.append(
-                Lookup(Subscriber(caller, None), "", request.transaction)
-            )
+            self._call.look_up(Lookup(Subscriber(caller, None), "", request.transaction))
         elif request.kind is ActKind.CANCEL and txn.decided is not None:
             self._recovery.join(txn, [Subscriber(caller, None)])
         elif request.kind is ActKind.RESOLVE:
@@ -74,8 +71,7 @@ class OperatorActions:
                 caller, Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
             )
         else:
-            reject(
-                self._protocol.effects,
+            self._call.reject(
                 caller,
                 ErrorCode.INVALID_INPUT,
                 f"kind: {request.kind.name} is not an action on one transaction",
@@ -105,23 +101,20 @@ class OperatorActions:
         """Another shard owns these partitions: ask the callers to send their actions again."""
         for record in [one for one in self._callers if partition_of(one.transaction) in partitions]:
             for caller in self._callers.pop(record):
-                ask_to_retry(self._protocol.effects, caller)
+                self._call.ask_to_retry(caller)
 
     def _request_resolution(self, caller: ReplyTo, txn: Transaction, request: ActRequest) -> None:
         progress = txn.steps.get(request.step)
-        if txn.queued:
-            ask_to_retry(self._protocol.effects, caller)
+        if txn.stage is Stage.QUEUED:
+            self._call.ask_to_retry(caller)
         elif txn.decided is None:
             self._refuse(
                 caller, "it is not decided yet, so no step can be resolved: cancel it, or wait"
             )
         elif progress is None:
             known = ", ".join(txn.steps) or "none: its saga is not in the deployed app"
-            reject(
-                self._protocol.effects,
-                caller,
-                ErrorCode.INVALID_INPUT,
-                f"step: no {request.step!r}; its steps are {known}",
+            self._call.reject(
+                caller, ErrorCode.INVALID_INPUT, f"step: no {request.step!r}; its steps are {known}"
             )
         elif progress.resolved:
             self._report([caller], txn, 0, f"step {request.step!r} was resolved before")
@@ -144,7 +137,7 @@ class OperatorActions:
     def _retry(self, txn: Transaction) -> int:
         """Send again now what waits or is parked, within the retry budgets; returns how many."""
         protocol = self._protocol
-        before = sum(map(len, protocol.effects.commands.values()))
+        before = sum(map(len, self._call.effects.commands.values()))
         for progress in txn.steps.values():
             if progress.parked and progress.phase is Phase.WAITING:
                 # `perform_ready` tries it like one that was never parked
@@ -155,11 +148,11 @@ class OperatorActions:
                 protocol.retry_step(txn, progress, by_operator=True)
         if txn.state is State.COMMITTING:
             protocol.perform_ready(txn)
-        for commands in protocol.effects.commands.values():
+        for commands in self._call.effects.commands.values():
             commands[:] = [
                 replace(one, retried=True) if one.transaction == txn.id else one for one in commands
             ]
-        return sum(map(len, protocol.effects.commands.values())) - before
+        return sum(map(len, self._call.effects.commands.values())) - before
 
     def _resolve(self, txn: Transaction, progress: StepProgress) -> None:
         """The log has stored the resolution: count the step as acknowledged."""
@@ -168,9 +161,7 @@ class OperatorActions:
             return
         # The shell may still have the perform, to send it with the next connection
         if progress.step.after_commit:
-            self._protocol.effects.withdrawn.append(
-                (progress.step.service, txn.id, progress.step.name)
-            )
+            self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
         txn.resolve(progress)
         if txn.state is State.COMMITTING:
             self._protocol.perform_ready(txn)
@@ -180,27 +171,25 @@ class OperatorActions:
         """Append the record, once: a client may send the same action several times."""
         callers = self._callers.setdefault(record, [])
         if not callers:
-            self._protocol.effects.records.append(record)
+            self._call.append(record)
         callers.append(caller)
 
     def _look_up(self, callers: Collection[ReplyTo], transaction: str) -> None:
         for caller in callers:
-            self._protocol.effects.lookups.append(Lookup(Subscriber(caller, None), "", transaction))
+            self._call.look_up(Lookup(Subscriber(caller, None), "", transaction))
 
     def _refuse(self, caller: ReplyTo, why: str) -> None:
-        reject(self._protocol.effects, caller, ErrorCode.NOT_RESOLVABLE, why)
+        self._call.reject(caller, ErrorCode.NOT_RESOLVABLE, why)
 
     def _report(
         self, callers: Collection[ReplyTo], txn: Transaction, count: int, message: str
     ) -> None:
         for caller in callers:
-            self._protocol.effects.outcomes.append(
-                (
-                    caller,
-                    OutcomeMessage(
-                        caller.number, txn.id, OutcomeStatus.ACTED, message=message, attempts=count
-                    ),
-                )
+            self._call.answer(
+                caller,
+                OutcomeMessage(
+                    caller.number, txn.id, OutcomeStatus.ACTED, message=message, attempts=count
+                ),
             )
 
 

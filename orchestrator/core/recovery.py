@@ -27,7 +27,7 @@ from typing import NamedTuple
 from pydantic import BaseModel
 
 from raytx.orchestrator.core import admission
-from raytx.orchestrator.core.effects import LogEvent, Subscriber, ask_to_retry, reject_key_conflict
+from raytx.orchestrator.core.effects import CoreCall, LogEvent, Subscriber
 from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of, partition_of
 from raytx.orchestrator.core.records import (
     Begun,
@@ -38,7 +38,14 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.core.saga import Saga, steps_of
-from raytx.orchestrator.core.transaction import OpenTransactions, Phase, Transaction, outcome_of
+from raytx.orchestrator.core.transaction import (
+    OpenTransactions,
+    Phase,
+    Stage,
+    Transaction,
+    Trust,
+    outcome_of,
+)
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.waiting import is_confirmed, restore_waits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -68,13 +75,15 @@ class Recovery:
 
     def __init__(
         self,
+        call: CoreCall,
         open_transactions: OpenTransactions,
         protocol: TwoPhaseCommit,
         sagas: Mapping[tuple[str, int], Saga],
+        *,
         services: Collection[str],
         quarantine_after: int,
     ) -> None:
-        self._open, self._protocol = open_transactions, protocol
+        self._call, self._open, self._protocol = call, open_transactions, protocol
         self._sagas, self._services, self._quarantine_after = sagas, services, quarantine_after
         self._newest = admission.newest(sagas.values())
         self._queue = RecoveryQueue()
@@ -113,7 +122,7 @@ class Recovery:
             self._answer_ended(stored, stored.decided, fitting)
         elif txn is None and not self._open.holds(stored.begun.transaction):
             for subscriber in fitting:
-                ask_to_retry(self._protocol.effects, subscriber.caller)
+                self._call.ask_to_retry(subscriber.caller)
         else:
             self.join(txn or self._restore_now(stored), fitting)
 
@@ -124,7 +133,7 @@ class Recovery:
                 txn.callers.append(subscriber.caller)
             if subscriber.cancel:
                 txn.cancelled = True
-                if txn.begun_durable and not txn.queued:
+                if txn.stage in (Stage.RUNNING, Stage.RESUMED):
                     self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
         self._protocol.report_outcome(txn)
 
@@ -137,7 +146,7 @@ class Recovery:
         if subscriber.fits(begun.fingerprint):
             return True
         txn, saga = self._open.by_id.get(begun.transaction), self._newest.get(begun.saga)
-        if saga is None or (txn is not None and (txn.suspect or txn.quarantined)):
+        if saga is None or (txn is not None and txn.trust is not Trust.TRUSTED):
             return False
         return subscriber.fits(fingerprint_of(saga.name, saga.encode_again(begun.input)))
 
@@ -150,17 +159,18 @@ class Recovery:
         ):
             return
         txn, stored = self._trial
-        txn.suspect = False
+        txn.trust = Trust.TRUSTED
         if stored is not None and self._is_open(txn):
-            self._trial_ends_ms = self._protocol.now_ms + TRIAL_MS
-            self._protocol.arm_tick(self._protocol.now_ms + INTERVAL_MS)
+            self._trial_ends_ms = self._call.now_ms + TRIAL_MS
+            self._protocol.arm_tick(self._call.now_ms + INTERVAL_MS)
             self._resume(txn, stored)
             return
         if self._is_open(txn) and txn.performs_waiting:
             self._load_input(txn)
             self._protocol.perform_ready(txn)
             # A builder that still lacks a result gets a trial of its own
-            txn.suspect = any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values())
+            if any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values()):
+                txn.trust = Trust.SUSPECT
         self._end_trial(txn)
 
     def tick(self) -> None:
@@ -168,7 +178,7 @@ class Recovery:
         self._resume_next()
         if self._trial is None:
             return
-        txn, now_ms = self._trial.txn, self._protocol.now_ms
+        txn, now_ms = self._trial.txn, self._call.now_ms
         is_over = self._trial_ends_ms and (
             txn.decided is not None or is_confirmed(txn) or now_ms >= self._trial_ends_ms
         )
@@ -178,7 +188,7 @@ class Recovery:
             self._protocol.arm_tick(now_ms + INTERVAL_MS)
 
     def _resume_next(self) -> None:
-        for txn, stored in self._queue.take(self._protocol.now_ms, self._is_open):
+        for txn, stored in self._queue.take(self._call.now_ms, self._is_open):
             self._resume(txn, stored)
         if self._queue.next_ms is not None:
             self._protocol.arm_tick(self._queue.next_ms)
@@ -216,14 +226,14 @@ class Recovery:
         """Open a stored transaction, and quarantine it if its shard crashed during its trial."""
         txn = self._transaction_of(stored)
         self._open.add(txn)
-        restore_waits(txn, stored, self._protocol.wall_ms)
+        restore_waits(txn, stored, self._call.wall_ms)
         if txn.may_be_parked or txn.waits:
             self._open.update_slot(txn)
         mark = next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
         # The mark is a record, so `recoveries` counts the crashes since the trial began
         is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
         if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:
-            txn.quarantined = True
+            txn.trust = Trust.QUARANTINED
             if mark == ErrorCode.SUSPECT:
                 self._mark(
                     txn,
@@ -231,11 +241,9 @@ class Recovery:
                     "its shard crashed while it was tried alone: no user code runs for it",
                 )
         pending = PendingRecovery(txn, stored)
-        txn.suspect = (
-            (is_interrupted or stored.recoveries >= self._quarantine_after)
-            and not txn.ended
-            and _needs_user_code(txn, stored)
-        )
+        is_doubted = is_interrupted or stored.recoveries >= self._quarantine_after
+        if is_doubted and not txn.ended and _needs_user_code(txn, stored):
+            txn.trust = Trust.SUSPECT
         if is_interrupted:
             # Until its next trial, a crash must not be blamed on it
             self._unmark(txn)
@@ -256,12 +264,11 @@ class Recovery:
         return Saga(name=begun.saga, input=_NoInput, steps=steps) if steps else None
 
     def _transaction_of(self, stored: StoredTransaction) -> Transaction:
-        begun, now_ms = stored.begun, self._protocol.now_ms
+        begun, now_ms = stored.begun, self._call.now_ms
         saga = self._definition_of(stored)
         txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)])
-        # `recovered`: any prepare may have been sent. The ledgers repeat the votes they have stored
-        txn.begun_durable = txn.recovered = txn.queued = True
-        left_ms = begun.deadline_ms - self._protocol.wall_ms
+        txn.stage = Stage.QUEUED
+        left_ms = begun.deadline_ms - self._call.wall_ms
         txn.deadline_ms = now_ms + min(max(left_ms, 0), begun.duration_ms)
         if saga is None:
             txn.resolved_steps = frozenset(resolved.step for resolved in stored.resolved)
@@ -277,7 +284,7 @@ class Recovery:
 
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
         """Go on with a restored transaction: finish what is decided, else abort it or prepare."""
-        txn.queued = False
+        txn.stage = Stage.RESUMED
         if txn.saga is None:
             self._mark_undefined(txn, stored.decided)
             return
@@ -286,16 +293,16 @@ class Recovery:
         ):
             self._unmark(txn)
         if stored.decided is not None:
-            if _needs_user_code(txn, stored) and not txn.suspect:
+            if _needs_user_code(txn, stored) and txn.trust is Trust.TRUSTED:
                 self._load_input(txn)
             self._protocol.on_decided(txn, stored.decided)
-        elif txn.quarantined:
+        elif txn.trust is Trust.QUARANTINED:
             self._protocol.decide_abort(
                 txn, ErrorCode.QUARANTINED, "its shard crashed whenever it was resumed"
             )
         elif txn.cancelled:
             self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
-        elif self._protocol.now_ms >= txn.deadline_ms:
+        elif self._call.now_ms >= txn.deadline_ms:
             self._protocol.decide_abort(
                 txn,
                 ErrorCode.TIMEOUT,
@@ -330,17 +337,11 @@ class Recovery:
 
     def _mark(self, txn: Transaction, code: ErrorCode, message: str) -> None:
         """Park the whole transaction, in the log and for operators."""
-        self._protocol.effects.records.append(
-            Parked(txn.id, WHOLE_TRANSACTION, code, message, self._protocol.wall_ms)
-        )
-        self._protocol.effects.log_events.append(
-            LogEvent("parked", "ERROR", txn.id, code=code, message=message)
-        )
+        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, self._call.wall_ms))
+        self._call.log(LogEvent("parked", "ERROR", txn.id, code=code, message=message))
 
     def _unmark(self, txn: Transaction) -> None:
-        self._protocol.effects.records.append(
-            Parked(txn.id, WHOLE_TRANSACTION, "", "", self._protocol.wall_ms)
-        )
+        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, "", "", self._call.wall_ms))
 
     def _fitting(
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
@@ -354,9 +355,7 @@ class Recovery:
             ):
                 yield subscriber
             else:
-                reject_key_conflict(
-                    self._protocol.effects, subscriber.caller, stored.begun.transaction
-                )
+                self._call.reject_key_conflict(subscriber.caller, stored.begun.transaction)
 
     def _has_final_outcome(self, stored: StoredTransaction, watermark_ms: int) -> bool:
         """Whether the outcome can be reported without asking the services for results.
@@ -372,11 +371,9 @@ class Recovery:
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
-        txn = Transaction(stored.begun, None, 0, decided=decided, recovered=True)
+        txn = Transaction(stored.begun, None, 0, decided=decided, stage=Stage.RESUMED)
         for subscriber in subscribers:
-            self._protocol.effects.outcomes.append(
-                (subscriber.caller, outcome_of(txn, subscriber.caller.number))
-            )
+            self._call.answer(subscriber.caller, outcome_of(txn, subscriber.caller.number))
 
 
 class PendingRecovery(NamedTuple):
@@ -388,7 +385,7 @@ class PendingRecovery(NamedTuple):
     @property
     def may_resume(self) -> bool:
         """Whether it has work to do without a trial: a decided suspect sends its commits."""
-        return not self.txn.suspect or self.stored.decided is not None
+        return self.txn.trust is not Trust.SUSPECT or self.stored.decided is not None
 
 
 class _NoInput(BaseModel):
@@ -449,7 +446,7 @@ class RecoveryQueue:
 
 def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
     """Whether the shard has requests to build for it, and so its input to decode."""
-    if txn.saga is None or txn.quarantined:
+    if txn.saga is None or txn.trust is Trust.QUARANTINED:
         return False
     return stored.decided is None or (
         stored.decided.decision is Decision.COMMIT and txn.performs_waiting > 0

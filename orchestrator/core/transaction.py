@@ -46,6 +46,34 @@ TRANSITIONS: dict[tuple[State, Event], State] = {
 }
 
 
+class Stage(IntEnum):
+    """How far this shard has taken a transaction on.
+
+    One that is submitted here goes from NEW to RUNNING, and one that comes from the log from QUEUED
+    to RESUMED. A decision is proposed only in RUNNING and RESUMED.
+    """
+
+    # Its Begun is on the way to the log, which may bind the key to another transaction
+    NEW = 0
+    RUNNING = 1
+    # Restored after a restart, and waiting for its turn or its trial
+    QUEUED = 2
+    RESUMED = 3
+
+
+class Trust(IntEnum):
+    """Whether the shard runs a transaction's user code: its input model and request builders.
+
+    `Recovery` sets SUSPECT after too many crashes, and TRUSTED for the duration of a trial and
+    after it. A crash during the trial makes it QUARANTINED, which is final.
+    """
+
+    TRUSTED = 0
+    # The code waits until the transaction is tried alone
+    SUSPECT = 1
+    QUARANTINED = 2
+
+
 class Phase(IntEnum):
     """The progress of one step."""
 
@@ -64,6 +92,7 @@ class Phase(IntEnum):
 # Bound once, since these are needed for every message: see `two_phase_commit`
 _PREPARING, _WAITING, _VOTED, _DONE = State.PREPARING, Phase.WAITING, Phase.YES, Phase.DONE
 _PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
+_QUEUED = Stage.QUEUED
 # By decision
 _EVENTS = (Event.COMMIT_DURABLE, Event.ABORT_DURABLE)
 
@@ -73,7 +102,7 @@ class Transaction(msgspec.Struct, eq=False):
 
     Invariants: `state` changes only through `move`. `deciding` is set from the moment a Decided
     record leaves until the log has answered, and no other decision is proposed meanwhile. No
-    prepare is sent before `begun_durable`.
+    prepare is sent in the stage NEW.
     """
 
     begun: Begun
@@ -86,7 +115,8 @@ class Transaction(msgspec.Struct, eq=False):
     # The validated model, for the request builders
     input: Any = None
     state: State = State.PREPARING
-    begun_durable: bool = False
+    stage: Stage = Stage.NEW
+    trust: Trust = Trust.TRUSTED
     decided: Decided | None = None
     deciding: Decided | None = None
     # The log has its Ended record; it may still be open to collect results or for a ledger
@@ -95,14 +125,6 @@ class Transaction(msgspec.Struct, eq=False):
     deadline_ms: int = 0
     armed_ms: int = NEVER_MS
     cancelled: bool = False
-    # Loaded from the log, not begun by this process
-    recovered: bool = False
-    # Recovered and not resumed yet: no decision is proposed for it
-    queued: bool = False
-    # It may have crashed its shard: its user code waits until it is tried alone
-    suspect: bool = False
-    # No user code runs for it
-    quarantined: bool = False
     # False: `is_parked` is certainly false, and is not computed
     may_be_parked: bool = False
     callers: list[ReplyTo] = []
@@ -182,6 +204,11 @@ class Transaction(msgspec.Struct, eq=False):
         """
         progress = self.steps.get(step)
         return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
+
+    @property
+    def recovered(self) -> bool:
+        """Whether it comes from the log, so that an earlier process may have sent any prepare."""
+        return self.stage >= _QUEUED
 
     @property
     def is_parked(self) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raytx.orchestrator.core.counters import Counts
-from raytx.orchestrator.core.effects import Effects, LogEvent
+from raytx.orchestrator.core.effects import CoreCall, LogEvent
 from raytx.orchestrator.core.flow_control import FlowControl, FlowControlPolicy
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State
@@ -22,8 +22,10 @@ from raytx.orchestrator.core.transaction import (
     Event,
     OpenTransactions,
     Phase,
+    Stage,
     StepProgress,
     Transaction,
+    Trust,
     build_request,
     durable_event,
     is_ready,
@@ -50,6 +52,7 @@ _WAITING, _SENT, _VOTED, _FINISHING, _DONE = (
     Phase.FINISHING,
     Phase.DONE,
 )
+_NEW, _RUNNING, _SUSPECT, _QUARANTINED = Stage.NEW, Stage.RUNNING, Trust.SUSPECT, Trust.QUARANTINED
 _PREPARE, _COMMIT, _YES, _ACK, _FENCED = (
     Kind.PREPARE,
     Kind.COMMIT,
@@ -63,21 +66,18 @@ class TwoPhaseCommit:
     """Moves open transactions forward.
 
     The public methods come in the order of a transaction's life: `start` to `forget`, then its
-    timers. The coordinator sets `effects`, `now_ms` (for timers) and `wall_ms` (for records) at the
-    beginning of each of its calls.
-
-    Args:
-        timers: where due times are kept.
-        open_transactions: of the shard.
-        policy: how much may be sent to a service that does not answer well.
+    timers.
     """
 
     def __init__(
-        self, timers: Timers, open_transactions: OpenTransactions, policy: FlowControlPolicy
+        self,
+        call: CoreCall,
+        timers: Timers,
+        open_transactions: OpenTransactions,
+        policy: FlowControlPolicy,
     ) -> None:
-        self.effects = Effects()
-        self.now_ms = self.wall_ms = 0
-        self.flow_control = FlowControl(policy, self._add_log_event)
+        self._call = call
+        self.flow_control = FlowControl(policy, call.log)
         self.counts = Counts()
         # Services that get no prepare and no perform, since an operator paused them
         self.paused: frozenset[str] = frozenset()
@@ -88,7 +88,8 @@ class TwoPhaseCommit:
 
     def start(self, txn: Transaction) -> None:
         """Begun is durable: send the first prepares, or abort if a caller cancelled meanwhile."""
-        txn.begun_durable = True
+        if txn.stage is _NEW:
+            txn.stage = _RUNNING
         if txn.cancelled:
             self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
             return
@@ -112,7 +113,7 @@ class TwoPhaseCommit:
                 message=reply.message,
             )
         elif reply.status is _FENCED:
-            self.effects.fenced.add(txn.partition)
+            self._call.effects.fenced.add(txn.partition)
         elif reply.kind is not progress.kind:
             # It answers an earlier message of the step
             return
@@ -146,7 +147,7 @@ class TwoPhaseCommit:
             Decided(
                 txn.id,
                 Decision.ABORT,
-                self.wall_ms,
+                self._call.wall_ms,
                 str(code),
                 message,
                 step.service if step else "",
@@ -163,7 +164,9 @@ class TwoPhaseCommit:
             return
         # Otherwise an earlier incarnation has counted it
         if txn.deciding is not None:
-            self.counts.decide(txn.begun.saga, decided.code, self.wall_ms - txn.begun.began_ms)
+            self.counts.decide(
+                txn.begun.saga, decided.code, self._call.wall_ms - txn.begun.began_ms
+            )
         txn.deciding = None
         txn.decided = decided
         txn.move(durable_event(decided.decision))
@@ -212,7 +215,7 @@ class TwoPhaseCommit:
         ):
             return
         for caller in txn.callers:
-            self.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
+            self._call.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
         txn.callers.clear()
 
     def perform_ready(self, txn: Transaction, acknowledged: Step | None = None) -> None:
@@ -259,8 +262,10 @@ class TwoPhaseCommit:
         if not txn.ended:
             txn.ended = True
             assert txn.decided is not None
-            self.effects.records.append(Ended(txn.id, self.wall_ms))
-            self.counts.end(txn.begun.saga, txn.decided.code, self.wall_ms - txn.decided.at_ms)
+            self._call.append(Ended(txn.id, self._call.wall_ms))
+            self.counts.end(
+                txn.begun.saga, txn.decided.code, self._call.wall_ms - txn.decided.at_ms
+            )
         # Resolved steps are repeated until their ledgers agree
         if txn.unsettled:
             self._open.update_slot(txn)
@@ -277,11 +282,15 @@ class TwoPhaseCommit:
 
     def on_due(self, txn: Transaction) -> None:
         """A timer of the transaction is due: its deadline, or attempts to repeat."""
-        if txn.state is State.PREPARING and txn.deciding is None and self.now_ms >= txn.deadline_ms:
+        if (
+            txn.state is State.PREPARING
+            and txn.deciding is None
+            and self._call.now_ms >= txn.deadline_ms
+        ):
             self._abort_at_deadline(txn)
         for progress in txn.steps.values():
             # No step is due while a decision is on its way
-            if progress.due_ms <= self.now_ms:
+            if progress.due_ms <= self._call.now_ms:
                 self.retry_step(txn, progress)
         if txn.waits:
             self._review_waits(txn)
@@ -302,7 +311,7 @@ class TwoPhaseCommit:
             return
         unanswered = progress.attempt > progress.answered_attempt and not by_operator
         if unanswered:
-            self.flow_control.on_timeout(txn.id, progress, self.now_ms)
+            self.flow_control.on_timeout(txn.id, progress, self._call.now_ms)
         if progress.phase is Phase.SENT:
             if (unanswered or progress.working) and progress.step.prepare_retry.exhausted(
                 progress.attempt - progress.polls
@@ -348,7 +357,7 @@ class TwoPhaseCommit:
             self.arm(txn, due_ms)
 
     def _review_waits(self, txn: Transaction) -> None:
-        self.effects.records += review_waits(txn, self.now_ms, self.wall_ms)
+        self._call.effects.records += review_waits(txn, self._call.now_ms, self._call.wall_ms)
         self._open.update_slot(txn)
 
     def _on_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
@@ -356,11 +365,11 @@ class TwoPhaseCommit:
             return
         status = reply.status
         if status is _YES:
-            self.flow_control.on_answer(progress, reply.attempt, self.now_ms)
+            self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
             progress.phase, progress.result, progress.due_ms = _VOTED, reply.result, NEVER_MS
             self._on_yes(txn, progress)
         elif status in (Status.NO, Status.VIOLATION):
-            self.flow_control.on_answer(progress, reply.attempt, self.now_ms)
+            self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
             progress.phase = Phase.REFUSED
             self.decide_abort(txn, reply.code or ErrorCode.VIOLATION, reply.message, progress)
         elif status is Status.WORKING:
@@ -374,7 +383,7 @@ class TwoPhaseCommit:
         assert txn.saga is not None
         txn.votes_missing -= 1
         if not txn.votes_missing:
-            decided = Decided(txn.id, Decision.COMMIT, self.wall_ms, outline=txn.saga.outline)
+            decided = Decided(txn.id, Decision.COMMIT, self._call.wall_ms, outline=txn.saga.outline)
             self._decide(txn, decided)
             return
         for step in txn.saga.dependents[progress.step.name]:
@@ -383,7 +392,7 @@ class TwoPhaseCommit:
 
     def _decide(self, txn: Transaction, decided: Decided) -> None:
         txn.deciding = decided
-        self.effects.records.append(decided)
+        self._call.append(decided)
 
     def _retry_prepare(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         policy = progress.step.prepare_retry
@@ -395,7 +404,7 @@ class TwoPhaseCommit:
             self._abort_unavailable(txn, progress)
             return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
-        progress.due_ms = self.now_ms + max(delay_ms, reply.retry_after_ms)
+        progress.due_ms = self._call.now_ms + max(delay_ms, reply.retry_after_ms)
         self.arm(txn, progress.due_ms)
 
     def _abort_unavailable(self, txn: Transaction, progress: StepProgress) -> None:
@@ -430,7 +439,7 @@ class TwoPhaseCommit:
             self._on_not_acknowledged(txn, progress, reply)
             return
         progress.phase, progress.due_ms = _DONE, NEVER_MS
-        self.flow_control.on_answer(progress, reply.attempt, self.now_ms)
+        self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
         if progress.resolved:
             # `resolve` has counted it as finished
             txn.unsettled -= 1
@@ -440,7 +449,7 @@ class TwoPhaseCommit:
             progress.result = reply.result
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
-            self.effects.records.append(Parked(txn.id, progress.step.name, "", "", self.wall_ms))
+            self._call.append(Parked(txn.id, progress.step.name, "", "", self._call.wall_ms))
         if txn.state is _COMMITTING:
             if txn.callers or txn.performs_waiting:
                 self.report_outcome(txn)
@@ -454,7 +463,7 @@ class TwoPhaseCommit:
         if reply.status is Status.VIOLATION:
             # Repeating it would not help
             progress.due_ms = NEVER_MS
-            self.flow_control.on_transient(progress, self.now_ms)
+            self.flow_control.on_transient(progress, self._call.now_ms)
             self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
         elif reply.status is Status.WORKING:
             self._on_working(txn, progress, reply)
@@ -470,13 +479,16 @@ class TwoPhaseCommit:
         refused = reply.status is Status.NO
         if refused or policy.exhausted(progress.attempt - progress.polls):
             self._park(txn, progress, reply.code, reply.message)
-        elif progress.waits and self.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX:
+        elif (
+            progress.waits
+            and self._call.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX
+        ):
             # It has no deadline, and would keep the log from forgetting anything
             self._park(txn, progress, ErrorCode.TIMEOUT, f"has waited for a day: {reply.message}")
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
             delay_ms = policy.backoff_ms_max
-        progress.due_ms = self.now_ms + max(delay_ms, reply.retry_after_ms)
+        progress.due_ms = self._call.now_ms + max(delay_ms, reply.retry_after_ms)
         self.arm(txn, progress.due_ms)
 
     def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
@@ -487,9 +499,14 @@ class TwoPhaseCommit:
         self._open.update_slot(txn)
         # It may take long, and must not keep new transactions out meanwhile
         self.flow_control.stop_waiting(progress)
-        self.effects.records.append(
+        self._call.append(
             Parked(
-                txn.id, progress.step.name, str(code), message, self.wall_ms, progress.step.service
+                txn.id,
+                progress.step.name,
+                str(code),
+                message,
+                self._call.wall_ms,
+                progress.step.service,
             )
         )
         self._log(
@@ -515,26 +532,26 @@ class TwoPhaseCommit:
         progress.answered_attempt = progress.attempt
         progress.earlier_tries, progress.outside_calls = progress.tries, 0
         if reply.status is Status.NOT_SERVING:
-            self.flow_control.on_not_serving(txn.id, progress, reply.code, self.now_ms)
+            self.flow_control.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
         progress.waits = False
         # A commit or rollback has to succeed: if it cannot be done yet, it is parked in the end
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
-            note_wait(txn, progress, reply.message, self.wall_ms)
-        self.flow_control.on_transient(progress, self.now_ms, outside_call=reply.calls > 0)
+            note_wait(txn, progress, reply.message, self._call.wall_ms)
+        self.flow_control.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def _on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """The service works on the step: repeat the message only if a call to the outside hangs."""
         progress.answered_attempt, progress.working = progress.attempt, True
         progress.outside_calls = reply.calls
-        self.flow_control.on_working(progress, self.now_ms)
+        self.flow_control.on_working(progress, self._call.now_ms)
         policy = (
             progress.step.prepare_retry if progress.phase is _SENT else progress.step.finish_retry
         )
         # Two calls for one step are enough: a slow system outside must not get more and more calls
         again_ms = CALL_MS_MAX if reply.calls >= CALLS_MAX else CALL_AGAIN_MS
-        progress.due_ms = self.now_ms + max(policy.attempt_timeout_ms, again_ms)
+        progress.due_ms = self._call.now_ms + max(policy.attempt_timeout_ms, again_ms)
         self.arm(txn, progress.due_ms)
 
     def _send_prepare(self, txn: Transaction, progress: StepProgress) -> None:
@@ -577,10 +594,10 @@ class TwoPhaseCommit:
         self._send_finish(txn, progress, Kind.ROLLBACK)
 
     def _perform(self, txn: Transaction, progress: StepProgress) -> None:
-        if txn.suspect:
+        if txn.trust is _SUSPECT:
             self.request_trial(txn)
             return
-        if txn.quarantined:
+        if txn.trust is _QUARANTINED:
             self._park(
                 txn,
                 progress,
@@ -612,7 +629,7 @@ class TwoPhaseCommit:
         )
         if progress.step.after_commit:
             self._park(txn, progress, ErrorCode.BUILDER_FAILED, message)
-            progress.due_ms = self.now_ms + progress.step.finish_retry.backoff_ms_max
+            progress.due_ms = self._call.now_ms + progress.step.finish_retry.backoff_ms_max
             self.arm(txn, progress.due_ms)
         else:
             self.decide_abort(txn, ErrorCode.BUILDER_FAILED, message, progress)
@@ -633,7 +650,7 @@ class TwoPhaseCommit:
         self._send(txn, progress)
 
     def _send(self, txn: Transaction, progress: StepProgress) -> None:
-        kind, step, now_ms = progress.kind, progress.step, self.now_ms
+        kind, step, now_ms = progress.kind, progress.step, self._call.now_ms
         if self.paused and self._blocked_by_pause(txn, progress, kind):
             return
         progress.attempt = attempt = progress.attempt + 1
@@ -642,7 +659,7 @@ class TwoPhaseCommit:
         progress.due_ms = due_ms = now_ms + self.flow_control.on_send(progress, policy, now_ms)
         if due_ms < txn.armed_ms:
             self.arm(txn, due_ms)
-        self.effects.commands[step.service].append(
+        self._call.effects.commands[step.service].append(
             Command(
                 txn.id,
                 step.name,
@@ -667,13 +684,13 @@ class TwoPhaseCommit:
             ErrorCode.PAUSED,
             f"{progress.step.service} is paused by an operator",
         )
-        progress.due_ms = self.now_ms + PAUSED_CHECK_MS
+        progress.due_ms = self._call.now_ms + PAUSED_CHECK_MS
         self.arm(txn, progress.due_ms)
         return True
 
     def _blocked_by_breaker(self, txn: Transaction, progress: StepProgress) -> bool:
         """Whether to look at the message later, since the service's circuit breaker is open."""
-        wait_ms = self.flow_control.breaker_wait_ms(txn.id, progress, self.now_ms)
+        wait_ms = self.flow_control.breaker_wait_ms(txn.id, progress, self._call.now_ms)
         if not wait_ms:
             return False
         if txn.state is State.PREPARING and not progress.error_code:
@@ -681,7 +698,7 @@ class TwoPhaseCommit:
                 ErrorCode.UNAVAILABLE,
                 "its circuit breaker is open",
             )
-        progress.due_ms = self.now_ms + wait_ms
+        progress.due_ms = self._call.now_ms + wait_ms
         self.arm(txn, progress.due_ms)
         return True
 
@@ -689,7 +706,7 @@ class TwoPhaseCommit:
         """Whether to repeat a message later, because of the breaker or the retry budget."""
         if self.flow_control.open_breakers and self._blocked_by_breaker(txn, progress):
             return True
-        if not progress.attempt or self.flow_control.may_repeat(progress, self.now_ms):
+        if not progress.attempt or self.flow_control.may_repeat(progress, self._call.now_ms):
             return False
         policy = (
             progress.step.prepare_retry
@@ -697,14 +714,14 @@ class TwoPhaseCommit:
             else progress.step.finish_retry
         )
         # Spread, so that what waits does not all come back at the same time
-        progress.due_ms = self.now_ms + policy.postponed_ms(
-            self.now_ms, f"{txn.id}/{progress.step.name}"
+        progress.due_ms = self._call.now_ms + policy.postponed_ms(
+            self._call.now_ms, f"{txn.id}/{progress.step.name}"
         )
         self.arm(txn, progress.due_ms)
         return True
 
     def _log(self, txn: Transaction, event: str, level: str, **fields: Any) -> None:
-        self.effects.log_events.append(LogEvent(event, level, txn.id, **fields))
+        self._call.log(LogEvent(event, level, txn.id, **fields))
 
     def _log_step(
         self, txn: Transaction, event: str, level: str, progress: StepProgress, reply: Reply | None
@@ -720,10 +737,6 @@ class TwoPhaseCommit:
             code=code,
             message=message,
         )
-
-    def _add_log_event(self, log_event: LogEvent) -> None:
-        # `effects` is another object in every call, so its list cannot be passed to `FlowControl`
-        self.effects.log_events.append(log_event)
 
 
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:

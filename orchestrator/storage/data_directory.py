@@ -1,7 +1,5 @@
 """A place that is a directory: an SQLite database for the log, and one for each service."""
 
-# ruff: noqa: D102 - `Place` explains the methods
-
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping

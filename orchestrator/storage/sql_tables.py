@@ -1,6 +1,6 @@
 """What an owner reads of its store, in the SQL that SQLite and PostgreSQL have in common."""
 
-# ruff: noqa: S608, D102 - queries are made of constants; `tables.py` explains the methods
+# ruff: noqa: S608 - queries are made of constants; `tables.py` explains the methods
 
 from __future__ import annotations
 

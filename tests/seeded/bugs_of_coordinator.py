@@ -27,9 +27,8 @@ BEFORE_THE_DECISION: Final = (
         (
             Edit(
                 f"{_CORE}._submit",
-                "self._protocol.effects.records.append(admitted.begun)",
-                "self._protocol.effects.records.append(admitted.begun)\n"
-                "        self._protocol.start(admitted)",
+                "self._call.append(admitted.begun)",
+                "self._call.append(admitted.begun)\n        self._protocol.start(admitted)",
             ),
         ),
     ),
@@ -58,7 +57,7 @@ BEFORE_THE_DECISION: Final = (
                 "from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus\n"
                 "        "
                 f"{_DECIDE_COMMIT}\n        for caller in txn.callers:\n"
-                "            self.effects.outcomes.append(("
+                "            self._call.effects.outcomes.append(("
                 "caller, OutcomeMessage(caller.number, txn.id, OutcomeStatus.COMMITTED)))",
             ),
         ),
@@ -128,7 +127,7 @@ BEFORE_THE_DECISION: Final = (
                 f"{_PROTOCOL}._abort_at_deadline",
                 "failing = next(",
                 "if txn.deciding is not None:\n"
-                "        self.on_decided(txn, Decided(txn.id, Decision.ABORT, self.now_ms))\n"
+                "        self.on_decided(txn, Decided(txn.id, Decision.ABORT, self._call.now_ms))\n"
                 "        return\n    failing = next(",
             ),
         ),
@@ -158,7 +157,7 @@ BEFORE_THE_DECISION: Final = (
                 "            from raytx.orchestrator.core.messages import OutcomeMessage, "
                 "OutcomeStatus\n"
                 "            txn.callers.remove(subscriber.caller)\n"
-                "            self._protocol.effects.outcomes.append((subscriber.caller, "
+                "            self._call.effects.outcomes.append((subscriber.caller, "
                 "OutcomeMessage(subscriber.caller.number, txn.id, OutcomeStatus.ABORTED)))",
             ),
         ),
@@ -277,8 +276,8 @@ AFTER_THE_DECISION: Final = (
         (
             Edit(
                 f"{_CORE}._hand_over",
-                "ask_to_retry(self._protocol.effects, caller)",
-                "self._protocol.effects.outcomes.append((caller, OutcomeMessage(caller.number, "
+                "self._call.ask_to_retry(caller)",
+                "self._call.effects.outcomes.append((caller, OutcomeMessage(caller.number, "
                 "txn.id, OutcomeStatus.ABORTED)))",
             ),
         ),

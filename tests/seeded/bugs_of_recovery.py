@@ -30,8 +30,8 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
-                "begun, now_ms = stored.begun, self._protocol.now_ms",
-                "begun, now_ms = stored.begun, self._protocol.now_ms\n"
+                "begun, now_ms = stored.begun, self._call.now_ms",
+                "begun, now_ms = stored.begun, self._call.now_ms\n"
                 "    if stored.decided is None:\n"
                 "        epoch = self._open.epochs[partition_of(begun.transaction)]\n"
                 "        begun = "
@@ -76,11 +76,11 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._resume",
-                "elif txn.quarantined:",
+                "elif txn.trust is Trust.QUARANTINED:",
                 "elif stored.recoveries > 1:\n"
                 "        from raytx.orchestrator.core.records import Decision\n"
                 "        self._protocol.on_decided(txn, Decided(txn.id, Decision.ABORT, 0))\n"
-                "    elif txn.quarantined:",
+                "    elif txn.trust is Trust.QUARANTINED:",
             ),
         ),
     ),
@@ -104,7 +104,7 @@ RECOVERY: Final = (
             Edit(
                 f"{_RECOVERY}._resume",
                 "if stored.decided is not None:",
-                "if stored.decided is not None and self._protocol.now_ms < txn.deadline_ms:",
+                "if stored.decided is not None and self._call.now_ms < txn.deadline_ms:",
             ),
         ),
     ),

@@ -85,7 +85,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
                 Edit(
                     f"{_CORE}._submit",
                     "if running is not None:",
-                    "if running is not None and running.begun_durable:",
+                    "if running is not None and running.stage is not _NEW:",
                 ),
             ),
         ),

@@ -1,7 +1,5 @@
 """The transaction log's tables in memory; they have no index for searches."""
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence

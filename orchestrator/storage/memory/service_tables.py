@@ -1,7 +1,5 @@
 """A service's tables in memory."""
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the log's and the services' tables share in memory: each turn is an entry of a journal."""
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 from abc import ABC, abstractmethod

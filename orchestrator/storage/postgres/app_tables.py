@@ -5,8 +5,6 @@ else. Such a turn cannot be sent again. After a lost connection the claim shows 
 committed; if not, `TransactionLostError` tells the caller to run the handlers again.
 """
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 from contextlib import suppress

@@ -1,6 +1,6 @@
 """The transaction log's tables in PostgreSQL: how they are written and purged."""
 
-# ruff: noqa: D102, S608 - the port explains the methods; statements are made of constants
+# ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """A place that is a schema in a PostgreSQL database."""
 
-# ruff: noqa: D102 - `Place` explains the methods
-
 from __future__ import annotations
 
 import time

@@ -1,7 +1,5 @@
 """Readers of a store in PostgreSQL: each is a read-only transaction with one snapshot."""
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 import atexit

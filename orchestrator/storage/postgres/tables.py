@@ -10,8 +10,6 @@ that can go wrong:
 - Where the database has lost turns, the owner reports how many, and ends (`histories.py`).
 """
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 import secrets

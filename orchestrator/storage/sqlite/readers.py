@@ -1,7 +1,5 @@
 """Readers of the log's and the services' databases: each has one snapshot, and takes no lock."""
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 import sqlite3

@@ -1,7 +1,5 @@
 """The port on SQLite: how the owners of the log and of a service write and purge their tables."""
 
-# ruff: noqa: D102 - the port explains the methods
-
 from __future__ import annotations
 
 import sqlite3

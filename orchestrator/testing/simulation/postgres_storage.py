@@ -5,8 +5,6 @@ end; a savepoint takes the place of a commit. So a schedule needs no new tables,
 syncs, and its seed gives one trace.
 """
 
-# ruff: noqa: D102 - `Stores` and the port explain the methods
-
 from __future__ import annotations
 
 import math

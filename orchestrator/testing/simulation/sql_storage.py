@@ -1,6 +1,6 @@
 """What the simulator reads of stores in SQLite or PostgreSQL."""
 
-# ruff: noqa: D102, ARG002 - `Stores` explains the methods and their arguments
+# ruff: noqa: ARG002 - `Stores` explains the methods and their arguments
 
 from __future__ import annotations
 

@@ -25,13 +25,13 @@ class InitialState(Protocol):
     """
 
     @property
-    def app(self) -> App: ...  # noqa: D102 - see above
+    def app(self) -> App: ...
 
     @property
-    def decisions(self) -> Mapping[str, Decided]: ...  # noqa: D102
+    def decisions(self) -> Mapping[str, Decided]: ...
 
     @property
-    def ended_ms(self) -> int: ...  # noqa: D102
+    def ended_ms(self) -> int: ...
 
     def stores(self, cluster: SimulatedCluster) -> Stores:
         """Return stores for one cluster that begin with this state."""

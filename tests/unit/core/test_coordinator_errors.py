@@ -10,7 +10,6 @@ from raytx.orchestrator.core.effects import (
     LogEvent,
     Lookup,
     ReplyTo,
-    reject_disk_full,
     rejection,
     retry_message,
 )
@@ -465,8 +464,9 @@ def test_rejections_say_what_to_do() -> None:
         rejected.service,
         rejected.retry_after_ms,
     ) == (1, OutcomeStatus.REJECTED, "E_OVERLOADED", "full", "A", 30)
-    effects = Effects()
-    reject_disk_full(effects, CALLER)
+    call = CoreCall()
+    effects = call.begin(0, 0)
+    call.reject_disk_full(CALLER)
     assert answers(effects) == [(1, "REJECTED", "E_DISK_FULL")]
     assert "same key" in outcomes(effects)[0].message
 
