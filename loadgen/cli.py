@@ -5,18 +5,36 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from rich.console import Console
+from typer.core import TyperGroup
 
-from raytx.loadgen.help_text import PlainFlags
 from raytx.loadgen.load_command import load_cli, quiet_stdout
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.cli.options import Json, parse_data
 from raytx.orchestrator.cli.output import report_errors
 from raytx.orchestrator.core.settings import Transport
+
+
+class PlainFlags(TyperGroup):
+    """A root command whose flags show no type: `<bool>` would suggest that they take a value."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """See `TyperGroup.parse_args`."""
+        _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
+
+
+def _hide_flag_types(command: Any, context: Any) -> None:
+    for parameter in command.get_params(context):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for inner in getattr(command, "commands", {}).values():
+        _hide_flag_types(inner, context)
+
 
 DEFAULT_APP = "raytx.actors.shop:app"
 # The heading of `raytx --help` that has `raytx test`, too.

@@ -16,8 +16,7 @@ from rich.panel import Panel
 from rich.table import Table
 
 from raytx.loadgen.clients.closed_loop import Milestone
-from raytx.loadgen.clients.history import HistoryWriter, read_history
-from raytx.loadgen.clients.recording_client import RecordedClient, history_file
+from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, history_file, read_history
 from raytx.loadgen.load import STATUS_TIMEOUT_S, conclude, connected, drive
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import load_seed_data

@@ -8,30 +8,45 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from types import TracebackType
+from typing import Any, Final, Self
 
 from rich.console import Console
 from rich.markup import escape
+from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
+from rich.progress import Progress as ProgressBar
 
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import check
-from raytx.loadgen.checker.state_before import NO_STATES, StateBefore, read_state_before
+from raytx.loadgen.checker.replay import NO_STATES, StateBefore, read_state_before
 from raytx.loadgen.checker.thresholds import RECOVERED, Limits
 from raytx.loadgen.clients.closed_loop import Milestone
 from raytx.loadgen.clients.cpu_usage import Meter, Usage
-from raytx.loadgen.clients.history import History, HistoryWriter, read_history
+from raytx.loadgen.clients.history import (
+    Histories,
+    History,
+    HistoryWriter,
+    RecordedClient,
+    histories,
+    read_history,
+)
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.clients.recording_client import Histories, RecordedClient, histories
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
 from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.multi_process import driver_processes
-from raytx.loadgen.place import PlacedOrders, Progress, Watch, load_seed_data, place
+from raytx.loadgen.place import (
+    PlacedOrders,
+    Progress,
+    Watch,
+    driver_processes,
+    load_seed_data,
+    place,
+)
 from raytx.loadgen.prepare import Prepared, prepare
-from raytx.loadgen.results.progress import ProgressView
 from raytx.loadgen.results.schema import Capacity
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.custom_saga import take_samples
+from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import Settings
@@ -358,3 +373,78 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
             ErrorCode.CONFIG,
             f"--transport: {where} over {running.transport}: stop it with raytx down",
         )
+
+
+LINE_EVERY_S: Final = 5.0
+CODES_SHOWN: Final = 3
+
+
+class ProgressView:
+    """A context manager; `show` is a driver's `progress`.
+
+    Args:
+        console: shows it; one that writes to stderr.
+        total: orders to place; None: unknown, since a duration ends the run.
+    """
+
+    def __init__(self, console: Console, total: int | None) -> None:
+        self._console, self._total = console, total
+        self._lined_s = time.monotonic()
+        self._bar = ProgressBar(
+            TextColumn("orders"),
+            BarColumn(),
+            TextColumn("{task.fields[note]}"),
+            TimeElapsedColumn(),
+            console=console,
+            disable=not console.is_terminal,
+            transient=True,
+        )
+        self._task = self._bar.add_task("orders", total=total, note="")
+
+    def __enter__(self) -> Self:
+        self._bar.start()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._bar.stop()
+
+    def show(self, tally: Tally, in_flight: int, recovered: int = 0) -> None:
+        """Show the current counts."""
+        now_s = time.monotonic()
+        done, text = describe(tally, in_flight, self._total, recovered)
+        if self._console.is_terminal:
+            self._bar.update(self._task, completed=done, note=text)
+        elif now_s - self._lined_s >= LINE_EVERY_S:
+            self._lined_s = now_s
+            self._console.print(f"orders {text}", highlight=False, soft_wrap=True)
+
+
+def describe(tally: Tally, in_flight: int, total: int | None, recovered: int) -> tuple[int, str]:
+    """Return the number of ended orders, and a line with the counts and the last whole second."""
+    counts = tally.orders
+    done = counts.outcomes.total()
+    last = max(tally.seconds, default=0)
+    second = tally.seconds.get(last - 1) or tally.seconds.get(last)
+    parts = [f"{done:,}" if total is None else f"{done:,} of {total:,}"]
+    if second is not None:
+        p50, p99 = second.percentile_ms(50), second.percentile_ms(99)
+        parts[0] += f": {second.outcomes.total():,}/s"
+        parts.append(f"p50 {p50:,.1f} p99 {p99:,.1f} ms")
+    codes = ", ".join(
+        f"{code} {number:,}" for code, number in counts.aborted_by_code.most_common(CODES_SHOWN)
+    )
+    parts.append(f"{counts.outcomes[Answer.COMMITTED]:,} committed")
+    parts.append(f"{counts.outcomes[Answer.ABORTED]:,} aborted" + (f" ({codes})" if codes else ""))
+    parts += [
+        f"{counts.outcomes[kind]:,} {kind.name.lower()}"
+        for kind in (Answer.REJECTED, Answer.UNKNOWN)
+        if counts.outcomes[kind]
+    ]
+    parts.append(f"{in_flight:,} in flight")
+    parts += [f"{recovered:,} recovered"] if recovered else []
+    return done, ", ".join(parts)

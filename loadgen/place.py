@@ -1,14 +1,30 @@
-"""Place what was prepared from this process: first the seed data, then the orders."""
+"""Place prepared transactions, from this process or from several driver processes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from multiprocessing import get_context
+from multiprocessing.connection import Connection, wait
+from multiprocessing.context import SpawnProcess
+from pathlib import Path
+from typing import Any, Final
 
 from raytx.loadgen.clients.closed_loop import Driver, Milestone, Port
-from raytx.loadgen.clients.measurements import Tally
+from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
+from raytx.loadgen.clients.measurements import Tally, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
-from raytx.loadgen.prepare import Prepared
+from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.prepare import Prepared, prepare
+from raytx.loadgen.workloads.baskets import Baskets
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 
 SEED_CONCURRENCY = 8
 
@@ -93,3 +109,195 @@ def place(
     tally = driver.run()
     orders = tally.orders.outcomes.total()
     return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)
+
+
+READY_S_MAX: Final = 300.0
+END_S_MAX: Final = 3.0
+# Delay before the common start, so that all processes have received it
+HEAD_START_NS: Final = 100_000_000
+NAMES: Final = "abcdefghijklmnopqrstuvwxyz"
+PROCESSES_MAX: Final = len(NAMES)
+
+
+@dataclass(slots=True)
+class _Child:
+    """One process that places orders."""
+
+    name: str
+    process: SpawnProcess
+    pipe: Connection
+
+
+class MultiProcessRun:
+    """Driver processes whose seed data is loaded.
+
+    Args:
+        children: the processes.
+    """
+
+    def __init__(self, children: Sequence[_Child]) -> None:
+        self._children = children
+
+    def statuses(self) -> list[dict[str, Any]]:
+        """Return their statuses in the form that a deployment's actors have, for the CPU meter."""
+        return [
+            {"role": "client", "name": child.name, "pid": child.process.pid, "restarts": 0}
+            for child in self._children
+        ]
+
+    def place(self, progress: Progress) -> PlacedOrders:
+        """Have all processes place their part, starting at the same time.
+
+        Raises:
+            DefiniteError, IndefiniteError: what one of them raised, or that it died.
+        """
+        begin_ns = time.perf_counter_ns() + HEAD_START_NS
+        for child in self._children:
+            child.pipe.send(begin_ns)
+        shown: dict[str, tuple[Tally, int]] = {}
+        placed: dict[str, PlacedOrders] = {}
+        while len(placed) < len(self._children):
+            for child in self._waiting(placed):
+                kind, content = _receive(child)
+                if kind == "progress":
+                    shown[child.name] = Tally.from_plain(content[0]), content[1]
+                else:
+                    placed[child.name] = PlacedOrders(Tally.from_plain(content[0]), *content[1:])
+            progress(
+                sum_tallies(tally for tally, _ in shown.values()),
+                sum(in_flight for _, in_flight in shown.values()),
+            )
+        return _together(list(placed.values()), begin_ns)
+
+    def _waiting(self, placed: dict[str, PlacedOrders]) -> list[_Child]:
+        left = [child for child in self._children if child.name not in placed]
+        ready = wait([child.pipe for child in left], timeout=1.0)
+        return [child for child in left if child.pipe in ready]
+
+
+@contextmanager
+def driver_processes(
+    plan: LoadPlan, run: str, histories: Sequence[Path], baskets: Baskets | None = None
+) -> Iterator[MultiProcessRun]:
+    """Start the plan's driver processes and wait until they are ready; they end with the context.
+
+    Args:
+        plan: the whole plan.
+        run: the run's token; that of each process is longer by a letter.
+        histories: a file for each process.
+        baskets: the orders of a trace, which the processes share; None: each generates its own.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT, or what one of them raised: no order was placed.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    context = get_context("spawn")
+    children = []
+    try:
+        for index, history in enumerate(histories):
+            here, there = context.Pipe()
+            name = f"driver-{index}"
+            process = context.Process(
+                target=_work,
+                args=(plan.share(index), run + NAMES[index], history, there),
+                name=name,
+                daemon=True,
+            )
+            process.start()
+            there.close()
+            children.append(_Child(name, process, here))
+        for index, child in enumerate(children):
+            # If the process has died, `_receive` below reports why
+            with suppress(ConnectionError):
+                child.pipe.send(None if baskets is None else baskets.part(index, plan.processes))
+        for child in children:
+            if not child.pipe.poll(READY_S_MAX):
+                raise IndefiniteError(
+                    ErrorCode.UNREACHABLE, f"{child.name} was not ready within {READY_S_MAX:.0f} s"
+                )
+            _receive(child)
+        yield MultiProcessRun(children)
+        for child in children:
+            child.pipe.send(None)
+        for child in children:
+            child.process.join()
+    finally:
+        for child in children:
+            # After an error this ends their run, and they still write their histories
+            child.pipe.close()
+        end_s = time.monotonic() + END_S_MAX
+        for child in children:
+            child.process.join(max(0.0, end_s - time.monotonic()))
+            child.process.kill()
+            child.process.join()
+
+
+def _receive(child: _Child) -> tuple[str, Any]:
+    try:
+        kind, content = child.pipe.recv()
+    except EOFError:
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE, f"{child.name} has died; its orders may have been placed"
+        ) from None
+    if kind == "failed":
+        raise (DefiniteError if content[0] else IndefiniteError)(
+            content[1], f"{child.name}: {content[2]}"
+        )
+    return kind, content
+
+
+def _together(parts: Sequence[PlacedOrders], begin_ns: int) -> PlacedOrders:
+    contents: dict[str, int] = {}
+    for part in parts:
+        for name, number in part.contents.items():
+            contents[name] = contents.get(name, 0) + number
+    return PlacedOrders(
+        sum_tallies(part.tally for part in parts),
+        sum(part.skipped for part in parts),
+        contents,
+        sum(part.orders for part in parts),
+        begin_ns,
+    )
+
+
+def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
+    """Run a driver process from start to end."""
+    # Ray prints to stdout, which belongs to the result
+    os.dup2(2, 1)
+    # A terminal sends the interrupt to the parent as well, which ends this process
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    try:
+        baskets = pipe.recv()
+        with (
+            Client(attach(plan.data)) as client,
+            HistoryWriter(history, f"load-{plan.index}") as writer,
+        ):
+            recorded = RecordedClient(client, writer)
+            prepared = prepare(plan, run, baskets)
+            load_seed_data(recorded, prepared)
+            pipe.send(("ready", None))
+            placed = place(
+                recorded, prepared, begin_ns=pipe.recv(), progress=partial(_send_progress, pipe)
+            )
+            writer.flush()
+            pipe.send(
+                (
+                    "placed",
+                    (placed.tally.to_plain(), placed.skipped, placed.contents, placed.orders),
+                )
+            )
+            # Wait until the parent has read this process's CPU time
+            pipe.recv()
+    except EOFError:
+        # The parent has ended the run
+        return
+    except RaytxError as error:
+        pipe.send(("failed", (isinstance(error, DefiniteError), str(error.code), error.message)))
+
+
+def _send_progress(pipe: Connection, tally: Tally, in_flight: int) -> None:
+    try:
+        pipe.send(("progress", (tally.for_progress().to_plain(), in_flight)))
+    except ConnectionError:
+        # Handle a closed pipe like an end of the commands
+        raise EOFError from None

@@ -6,18 +6,23 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from raytx.loadgen.checker.bank import BANKS, ExpectedBank, check_bank
-from raytx.loadgen.checker.client_answers import check_answers
-from raytx.loadgen.checker.expected_shop import ExpectedShop, check_asked, check_sold
+from raytx.loadgen.checker.balances import (
+    BANKS,
+    SERVICES,
+    ExpectedBank,
+    ExpectedShop,
+    NeverNegativeCheck,
+    check_asked,
+    check_bank,
+    check_shop,
+    check_sold,
+)
+from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, walk_rows
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
-from raytx.loadgen.checker.ledger_rows import DecisionCheck, walk_rows
 from raytx.loadgen.checker.log_records import Transactions, check_epochs, read_log
-from raytx.loadgen.checker.never_negative import NeverNegativeCheck
-from raytx.loadgen.checker.replay import check_replay
+from raytx.loadgen.checker.replay import NO_STATES, StateBefore, check_replay
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.checker.shop import SERVICES, check_shop
 from raytx.loadgen.checker.snapshots import Stores, open_stores
-from raytx.loadgen.checker.state_before import NO_STATES, StateBefore
 from raytx.loadgen.checker.thresholds import (
     MEASURED,
     RECOVERED,

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import dropwhile, takewhile
+from functools import cached_property
+from itertools import dropwhile, pairwise, takewhile
 from pathlib import Path
+from typing import Final
 
-from raytx.loadgen.clients.arrival_columns import (
-    COUNTS,
-    TIMES,
-    ArrivalColumns,
-    NoSuchColumnError,
-    choose_columns,
-)
-from raytx.loadgen.tables.file import TableError
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers, is_number
-from raytx.loadgen.tables.rows import Row
 from raytx.loadgen.tables.table import (
+    Row,
     Table,
+    TableError,
     TableFormat,
     counts_up,
     has_width,
     is_empty,
+    is_missing,
     open_tables,
     plain_name,
 )
-from raytx.loadgen.tables.times import Times, day_of, is_date, is_day
+from raytx.loadgen.tables.times import Times, TimeUnit, day_of, is_clock, is_date, is_day
 
 _HEADER_ROWS_MAX = 50
 
@@ -253,3 +251,268 @@ def _has_no_value(row: Row) -> bool:
 
 def _is_value(cell: str) -> bool:
     return is_number(cell) or is_date(cell)
+
+
+TIME, COUNT = "time", "count"
+# Names of a column that counts the arrivals until the next row; the first ones even if it is empty
+_SURE_COUNTS: Final = frozenset({"count", "requests", "arrivals"})
+COUNTS: Final = _SURE_COUNTS | {
+    "counts",
+    "orders",
+    "transactions",
+    "events",
+    "calls",
+    "hits",
+    "invocations",
+    "visits",
+}
+TIMES: Final = frozenset(
+    {"time", "times", "timestamp", "ts", "t", "second", "seconds", "at", "date", "datetime"}
+)
+_INDEXES: Final = frozenset({"", "index", "unnamed0", "row", "rownames", "id", "no", "nr"})
+# Last words of names that are an index only beside a likelier time; R reads an unnamed one as X
+_INDEX_ENDINGS: Final = frozenset({"id", "no", "nr", "x"})
+_LONG_UNITS: Final = frozenset({"min", "minute", "hour", "day"})
+_UNIT = re.compile(r"(?:^|[\W_])(ms|us|ns)\W*$", re.IGNORECASE)
+_BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])")
+
+
+class NoSuchColumnError(TableError):
+    """A table of `width` columns lacks the one that `--column` names."""
+
+    def __init__(self, message: str, width: int) -> None:
+        super().__init__(message)
+        self.width = width
+
+
+@dataclass(frozen=True, slots=True)
+class ArrivalColumns:
+    """Where a table has its arrivals.
+
+    Attributes:
+        time: position of the time, or those of the day and the time of day.
+        count: position of the count; -1 where each row is one arrival.
+        unit: of the times, where their column's name has it.
+        notes: guesses that a user may want to correct.
+        time_name: of the first column of the time; "" without a header.
+    """
+
+    time: Sequence[int] = (0,)
+    count: int = -1
+    unit: TimeUnit | None = None
+    notes: Sequence[str] = ()
+    time_name: str = ""
+
+
+class _Column:
+    """What the name and the first cells of a column tell."""
+
+    def __init__(self, at: int, name: str, body: Sequence[Row], numbers: Numbers) -> None:
+        self.at, self.name, self.plain, self._numbers = at, name.strip(), plain_name(name), numbers
+        self.cells = ["".join(row.cells[at : at + 1]).strip() for row in body]
+        self.is_dated, self.is_numeric = is_date(self.cells[0]), is_number(self.cells[0])
+        words = _BETWEEN_WORDS.split(self.name)
+        self.is_named_time = plain_name(_UNIT.sub("", name)) in TIMES
+        self.mentions_time = self.is_named_time or any(word.lower() in TIMES for word in words)
+        self.is_named_index = self.plain in _INDEXES or words[-1].lower() in _INDEX_ENDINGS
+
+    @cached_property
+    def has_days_only(self) -> bool:
+        return all(map(is_day, self.cells))
+
+    @cached_property
+    def repeats(self) -> bool:
+        return any(cell == following for cell, following in pairwise(self.cells))
+
+    @cached_property
+    def never_falls(self) -> bool:
+        if self.is_dated:
+            return _are_in_order(self.cells)
+        try:
+            self._numbers.learn(self.cells, whole=False)
+            return all(a <= b for a, b in pairwise(map(self._numbers.read, self.cells)))
+        except AmbiguousError:
+            # Reading the column says what to choose
+            return True
+        except (ValueError, OverflowError):
+            return False
+
+    @property
+    def rises(self) -> bool:
+        return self.cells[0] != self.cells[-1] and self.never_falls
+
+    @property
+    def may_be_time(self) -> bool:
+        """False for durations, and for a day that is the same in all rows."""
+        return self.rises if self.has_days_only else self.is_dated or self.never_falls
+
+
+def choose_columns(
+    table: Table, header: Sequence[str], body: Sequence[Row], form: TableFormat
+) -> ArrivalColumns:
+    """Choose by `--column`, or else by the header and the first rows.
+
+    Raises:
+        NoSuchColumnError: there is no column of the given name.
+        TableError: the choice is open.
+    """
+    columns = [_Column(at, name, body, table.numbers(form)) for at, name in enumerate(header)]
+    is_guessed = TIME not in form.columns
+    if is_guessed:
+        times = _time_columns(columns, first_counts_rows=counts_up(body))
+    else:
+        times = [_named(columns, TIME, form)]
+    others = [one for one in columns if one not in times]
+    count = _named(columns, COUNT, form) if COUNT in form.columns else _count_column(others)
+    others = [one for one in others if one is not count]
+    notes: list[str] = []
+    if is_guessed:
+        notes += _other_times(times[-1], others, first_counts_rows=counts_up(body))
+        notes += _coarse_times(times[-1], is_counted=count is not None)
+    if (
+        not times[0].is_dated
+        and times[0].plain.removesuffix("s") in _LONG_UNITS
+        and not form.time_unit
+    ):
+        notes.append(f"{times[0].name!r} is read as seconds: --duration sets how long it plays")
+    if count is None:
+        notes += _other_counts(others)
+    unit = _UNIT.search(times[0].name)
+    return ArrivalColumns(
+        [one.at for one in times],
+        -1 if count is None else count.at,
+        TimeUnit(unit[1].lower()) if unit else None,
+        notes,
+        times[0].name,
+    )
+
+
+def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> list[_Column]:
+    """Return the first column unless it is an index or a count, else a dated or named one."""
+    first = columns[0]
+    dated = [one for one in columns if one.is_dated]
+    refined = _with_time_of_day(dated)
+    if first.is_dated:
+        return refined or [first]
+    called = (
+        dated
+        or [one for one in columns if one.is_named_time]
+        or [one for one in columns if one.mentions_time and one.is_numeric]
+    )
+    likely = [one for one in called if one.may_be_time]
+    if first_counts_rows:
+        has_more = any(one.plain not in COUNTS for one in columns[1:])
+        has_rival = bool(likely) or (has_more and first.plain in _INDEXES)
+    else:
+        # An index has gaps where rows were filtered out, but so has a time before its count
+        is_before_count = first.rises and any(one.plain in _SURE_COUNTS for one in columns[1:2])
+        has_rival = bool(likely) and (bool(dated) or not is_before_count)
+    is_other = first.plain in COUNTS or (first.is_named_index and has_rival)
+    if first.is_numeric and not is_other and (not dated or first.is_named_time or first.rises):
+        return [first]
+    choices = dated or likely or called
+    if refined or len(choices) == 1:
+        return refined or choices
+    raise TableError(
+        "its time column is not clear: choose one by --column time=NAME, with times such as 12.5 "
+        f"or 2010-12-01 08:26:00; there are {_listed(columns)}"
+    )
+
+
+def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
+    """Return the columns of the whole time, where one of the first two dated ones has only days."""
+    days = [one for one in dated[:2] if one.has_days_only]
+    finer = [one for one in dated[:2] if not one.has_days_only]
+    if not days or not finer:
+        return []
+    (day,), (other,) = days, finer
+    rows = list(zip(map(day_of, day.cells), other.cells, strict=True))
+    if not is_clock(other.cells[0]):
+        return [other] if all(whole.startswith(begin) for begin, whole in rows) else []
+    # It may be a duration, unless it rises within each day
+    rises = day.repeats and _are_in_order(map(" ".join, rows))
+    return [day, other] if other.is_named_time or rises else []
+
+
+def _are_in_order(dates: Iterable[str]) -> bool:
+    times = Times(Numbers())
+    try:
+        for text in dates:
+            times.add(text)
+    except (ValueError, OverflowError):
+        return False
+    return True
+
+
+def _count_column(columns: Sequence[_Column]) -> _Column | None:
+    named = [one for one in columns if one.plain in COUNTS]
+    counts = [one for one in named if any(map(is_number, one.cells))] or [
+        one for one in named if one.plain in _SURE_COUNTS and all(map(is_missing, one.cells))
+    ]
+    if len(counts) > 1 and counts[0].at != 1:
+        choices = _listed(counts, " or ")
+        raise TableError(f"its count column is not clear: choose {choices} by --column count=NAME")
+    return counts[0] if counts else None
+
+
+def _other_times(
+    time: _Column, others: Sequence[_Column], *, first_counts_rows: bool
+) -> Iterator[str]:
+    """Name another column that may hold the times."""
+    taken = f"the time is taken from {time.name!r}"
+    for one in others:
+        if one.is_named_index:
+            if one.at == 0 and one.rises and not first_counts_rows and not time.is_dated:
+                yield f"{taken}, not from the index: if that has the times, call it time"
+        elif _may_be_meant(one, instead_of=time):
+            yield f"{taken}; if another column is meant: {_option(TIME, one)}"
+            return
+
+
+def _may_be_meant(column: _Column, instead_of: _Column) -> bool:
+    if instead_of.is_dated:
+        return column.is_dated and not column.has_days_only and column.rises
+    if instead_of.is_named_time or column.is_dated or column.plain in COUNTS:
+        return column.is_dated
+    return column.mentions_time or column.rises or (column.is_numeric and instead_of.is_named_index)
+
+
+def _coarse_times(time: _Column, *, is_counted: bool) -> Iterator[str]:
+    """Name a time column that may have only a part of the time, such as the day or the hour."""
+    if time.repeats and (is_counted or time.has_days_only):
+        yield (
+            f"rows with the same time in {time.name!r} arrive at once: if other columns have a "
+            "part of the time, join them into one"
+        )
+
+
+def _other_counts(others: Sequence[_Column]) -> Iterator[str]:
+    """Name columns that may hold the counts."""
+    taken = "each row is read as one arrival"
+    for one in others:
+        if one.plain in COUNTS and is_missing(one.cells[0]):
+            yield f"{taken}, since {one.name!r} has no numbers"
+    counts = [one for one in others if one.cells[0].isdecimal() and one.plain not in _INDEXES]
+    if counts:
+        yield (
+            f"{taken}, not as the number in {_listed(counts, ' or ')}: "
+            f"if that is a count, pass {_option(COUNT, counts[0])}"
+        )
+
+
+def _named(columns: Sequence[_Column], role: str, form: TableFormat) -> _Column:
+    name = form.columns[role]
+    for one in columns:
+        if one.plain == plain_name(name):
+            return one
+    raise NoSuchColumnError(
+        f"--column {role}={name}: there is no such column, but {_listed(columns)}", len(columns)
+    )
+
+
+def _option(role: str, column: _Column) -> str:
+    return f"--column {role}={shlex.quote(column.name)}"
+
+
+def _listed(columns: Sequence[_Column], between: str = ", ") -> str:
+    return between.join(repr(one.name) for one in columns)

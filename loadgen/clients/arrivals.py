@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Final, Protocol, Self
 
 from raytx.loadgen.clients.arrival_file import read_recorded
-from raytx.loadgen.tables.file import READ_ERRORS, TableError
-from raytx.loadgen.tables.table import TableFormat
+from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 NS: Final = 1_000_000_000

@@ -5,19 +5,249 @@ The reader of a kind of table chooses the right one.
 
 from __future__ import annotations
 
+import bz2
+import codecs
+import csv
+import gzip
+import importlib
 import io
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import lzma
+import re
+import zipfile
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from functools import lru_cache
+from datetime import datetime, timedelta
+from functools import lru_cache, partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raytx.loadgen.tables.file import ENCODING_EXAMPLES, as_text, open_table_file
 from raytx.loadgen.tables.numbers import Numbers
-from raytx.loadgen.tables.rows import Row, split_rows
 from raytx.loadgen.tables.times import DateOrder, TimeUnit
+
+if TYPE_CHECKING:
+    from python_calamine import CalamineSheet
+
+OPEN_QUOTE: Final = "a quote mark is opened in it and never closed"
+# Lines such as `1","2` each close a quote and open one: each would be read to the file's end
+_ROW_LINES_MAX = 1_000
+_DIGIT, _LETTER = re.compile(r"\d"), re.compile(r"[^\W\d_]")
+
+
+class Row(NamedTuple):
+    """One row: the number of its first line in the file, and its cells or why it has none."""
+
+    line: int
+    cells: list[str]
+    problem: str = ""
+
+
+def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator[Row]:
+    """Yield the rows of a text.
+
+    Args:
+        lines: lines of the text, with their ends.
+        separator: separator of the cells.
+        first: number of the first line.
+    """
+    left, number = _Lines(lines), first
+    for line in left:
+        if '"' not in line:
+            text = line.rstrip("\r\n")
+            yield Row(number, text.split(separator) if text else [])
+            number += 1
+            continue
+        taken, row = _quoted(line, left, separator, number)
+        if row.problem:
+            # The lines after an unclosed quote are rows of their own
+            left.put_back(taken[1:])
+            del taken[1:]
+            row = _with_escaped_quotes(line, separator, number) or row
+        yield row
+        number += len(taken)
+
+
+class _Lines:
+    """Lines, some of which may be put back."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        self._lines = iter(lines)
+        self._back: list[str] = []
+
+    def __iter__(self) -> _Lines:
+        return self
+
+    def __next__(self) -> str:
+        return self._back.pop() if self._back else next(self._lines)
+
+    def put_back(self, lines: list[str]) -> None:
+        self._back += reversed(lines)
+
+
+def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[list[str], Row]:
+    """Return the row that begins with a line, and the lines that it consists of."""
+    taken: list[str] = []
+
+    def take() -> Iterator[str]:
+        for line in chain((first,), islice(lines, _ROW_LINES_MAX - 1)):
+            taken.append(line)
+            yield line
+
+    try:
+        cells = next(csv.reader(take(), delimiter=separator, strict=True, skipinitialspace=True))
+    except csv.Error as error:
+        return taken, Row(number, [], OPEN_QUOTE if len(taken) > 1 else f"not CSV ({error})")
+    if any(_is_row(line, cells, separator) for line in taken[1:]):
+        return taken, Row(number, [], OPEN_QUOTE)
+    return taken, Row(number, cells)
+
+
+def _with_escaped_quotes(line: str, separator: str, number: int) -> Row | None:
+    """Return the row of a line that has a backslash before quote marks within its cells.
+
+    R's write.table, MySQL and Spark write them so.
+    """
+    _, row = _quoted(line.replace('\\"', '""'), _Lines(()), separator, number)
+    return None if row.problem else row
+
+
+def _is_row(line: str, cells: list[str], separator: str) -> bool:
+    """Return whether a line within a quoted cell is a row that an unclosed quote took in.
+
+    It is if it looks like the row around it.
+    """
+    alone = line.split(separator)
+    return len(cells) > 1 and len(alone) >= len(cells) and _pattern(alone[0]) == _pattern(cells[0])
+
+
+def _pattern(cell: str) -> str:
+    return _LETTER.sub("a", _DIGIT.sub("0", cell.strip().strip('"')))
+
+
+ENCODING_EXAMPLES: Final = "cp1252 (Windows, western Europe) or utf-8"
+READ_ERRORS: Final = (
+    OSError,
+    EOFError,
+    zlib.error,
+    lzma.LZMAError,
+    zipfile.BadZipFile,
+    UnicodeError,
+)
+
+_XZ, _ZIP, _OLE = b"\xfd7zXZ\x00", b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
+# UTF-32 first: its byte-order mark starts like that of UTF-16
+_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_HEAD = 200
+
+
+class TableError(Exception):
+    """A file cannot be read as a table, or is ambiguous; the text says what to do."""
+
+
+@contextmanager
+def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
+    """Yield the decompressed bytes, and whether they are a workbook.
+
+    The first bytes determine the compression, not the file's name. The path may be a pipe.
+
+    Raises:
+        TableError: an archive of several files, or one that cannot be opened here.
+        OSError: and what else is in `READ_ERRORS`.
+    """
+    with ExitStack() as opened:
+        file: io.BufferedReader = opened.enter_context(path.open("rb"))
+        while True:
+            head = file.peek(len(_XZ))
+            if head.startswith(_ZIP) and not file.seekable():
+                file = opened.enter_context(io.BufferedReader(io.BytesIO(file.read())))
+            unpack = next(
+                (unpack for magic, unpack in _PACKED.items() if head.startswith(magic)), None
+            )
+            inner = _only_member(file, opened) if head.startswith(_ZIP) else unpack and unpack(file)
+            if inner is None:
+                break
+            file = opened.enter_context(io.BufferedReader(opened.enter_context(inner)))
+        yield file, head.startswith((_ZIP, _OLE))
+
+
+def as_text(file: io.BufferedReader, encoding: str | None) -> io.TextIOWrapper:
+    """Return the file's text.
+
+    Bytes that are invalid in the encoding become lone surrogates, since only cells that are used
+    have to be valid.
+
+    Args:
+        file: its bytes.
+        encoding: encoding of a file without a byte-order mark; None: UTF-8, or UTF-16 if every
+            other byte is 0.
+
+    Raises:
+        TableError: there is no such encoding.
+    """
+    head = file.peek(_HEAD)[:_HEAD]
+    marked = next((name for mark, name in _MARKS if head.startswith(mark)), None)
+    name = marked or encoding or _unmarked(head)
+    try:
+        wide = codecs.lookup(name).name.startswith(("utf-16", "utf-32"))
+        return io.TextIOWrapper(
+            file, encoding=name, errors="replace" if wide else "surrogateescape", newline=""
+        )
+    except LookupError:
+        raise TableError(
+            f"--encoding: there is no {name!r}: name one such as {ENCODING_EXAMPLES}"
+        ) from None
+
+
+def _unmarked(head: bytes) -> str:
+    half = len(head) // 4
+    if half and head[1::2].count(0) > half:
+        return "utf-16-le"
+    return "utf-16-be" if half and head[::2].count(0) > half else "utf-8"
+
+
+def _zstandard(file: io.BufferedReader) -> Any:
+    try:
+        return importlib.import_module("compression.zstd").ZstdFile(file)
+    except ImportError:
+        raise TableError(
+            "it is compressed by zstd, which needs Python 3.14: decompress it first (zstd -d)"
+        ) from None
+
+
+_PACKED: Final[Mapping[bytes, Callable[[io.BufferedReader], Any]]] = {
+    b"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file),
+    b"BZh": bz2.BZ2File,
+    _XZ: lzma.LZMAFile,
+    b"\x28\xb5\x2f\xfd": _zstandard,
+}
+
+
+def _only_member(file: io.BufferedReader, opened: ExitStack) -> Any:
+    """Return the one file that a zip archive holds; None if the archive is a workbook."""
+    archive = opened.enter_context(zipfile.ZipFile(file))
+    names = [
+        name
+        for name in archive.namelist()
+        if not name.endswith("/") and not name.startswith("__MACOSX/")
+    ]
+    if "[Content_Types].xml" in names or "mimetype" in names:
+        file.seek(0)
+        return None
+    if len(names) != 1:
+        raise TableError(f"it is an archive of {len(names)} files: extract the right one")
+    try:
+        return archive.open(names[0])
+    except (RuntimeError, NotImplementedError) as error:
+        raise TableError(f"{names[0]} in it cannot be extracted: {error}") from None
+
 
 # Lines that determine the format of a table
 HEAD_LINES: Final = 1_000
@@ -79,9 +309,6 @@ def open_tables(path: Path, form: TableFormat) -> Iterator[Sequence[Table]]:
     """
     with open_table_file(path) as (file, is_workbook):
         if is_workbook:
-            # Imported only for workbooks, since most tables are text
-            from raytx.loadgen.tables.workbook import read_sheets  # noqa: PLC0415
-
             yield [
                 Table(f"sheet {name!r}", _filled(rows()), rows)
                 for name, rows in read_sheets(file.read(), form.sheet)
@@ -159,3 +386,59 @@ def _texts(text: io.TextIOWrapper) -> list[Table]:
 
 def _filled(rows: Iterator[Row]) -> list[Row]:
     return [row for row in islice(rows, HEAD_LINES) if not is_empty(row)]
+
+
+_MILLISECOND = timedelta(milliseconds=1)
+
+
+def read_sheets(data: bytes, wanted: str | None) -> list[tuple[str, Callable[[], Iterator[Row]]]]:
+    """Return names and rows of the sheets.
+
+    Args:
+        data: the whole workbook.
+        wanted: the only one that is read; None: all.
+
+    Raises:
+        TableError: it cannot be read, or has no such sheet.
+    """
+    # Imported only for workbooks, since most tables are text
+    from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum  # noqa: PLC0415
+
+    try:
+        book = CalamineWorkbook.from_filelike(io.BytesIO(data))
+        names = [
+            sheet.name for sheet in book.sheets_metadata if sheet.typ is SheetTypeEnum.WorkSheet
+        ]
+        if wanted is not None and wanted not in names:
+            raise TableError(f"--sheet: there is no {wanted!r}, but {', '.join(map(repr, names))}")
+        return [
+            (name, partial(_rows, book.get_sheet_by_name(name)))
+            for name in names
+            if wanted in {None, name}
+        ]
+    except CalamineError as error:
+        raise TableError(f"it is a workbook that cannot be read: {error}") from None
+
+
+def _rows(sheet: CalamineSheet) -> Iterator[Row]:
+    begin = 0 if sheet.start is None else sheet.start[0]
+    for number, cells in enumerate(sheet.iter_rows(), begin + 1):
+        yield Row(number, [_text(cell) for cell in cells])
+
+
+def _text(cell: Any) -> str:
+    if isinstance(cell, float):
+        # A fourth decimal prevents that 1.234 is read as a thousand: other cells of the column may
+        # be numbers saved as text
+        return (
+            str(int(cell))
+            if cell.is_integer()
+            else f"{cell!r}0"
+            if "e" not in repr(cell)
+            else repr(cell)
+        )
+    if isinstance(cell, datetime):
+        # Spreadsheets store times as fractions of days, which are off by some microseconds
+        off = timedelta(microseconds=(cell.microsecond + 500) % 1_000 - 500)
+        return str(cell - off)
+    return str(cell)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
 from raytx.loadgen.workloads.baskets import Baskets, Line
-from raytx.loadgen.workloads.returns import Return
+from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 PLACE_ORDER, RETURN_ITEMS, OPEN_BOOKS = "place_order", "return_items", "open_books"

@@ -10,7 +10,7 @@ import pytest
 from integration.shop import running
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.multi_process import driver_processes
+from raytx.loadgen.place import driver_processes
 from raytx.loadgen.results.schema import LoadResult
 from raytx.orchestrator.errors import RaytxError
 

@@ -10,7 +10,7 @@ from raytx.actors.bank.accounts import Accounts, Promised
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused
 from raytx.actors.testing import ServiceBench
-from raytx.loadgen.checker.bank import ExpectedBank, check_bank
+from raytx.loadgen.checker.balances import ExpectedBank, check_bank
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.orchestrator.core.records import Begun, Decision
 from raytx.orchestrator.errors import DefiniteError

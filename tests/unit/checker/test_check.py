@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from raytx.actors.shop import app
+from raytx.loadgen.checker.balances import ExpectedShop
 from raytx.loadgen.checker.check import add_audit, check
-from raytx.loadgen.checker.expected_shop import ExpectedShop
 from raytx.loadgen.checker.log_records import read_log
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.checker.snapshots import Stores

@@ -11,7 +11,7 @@ import pytest
 
 from raytx.loadgen.clients.closed_loop import Driver, Milestone, Times
 from raytx.loadgen.workloads.baskets import Baskets, Line
-from raytx.loadgen.workloads.returns import Return
+from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer, OrderFeed, SeedDataFeed, Workload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError

@@ -6,7 +6,7 @@ from raytx.loadgen.checker.isolation import VersionCheck
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.clients.history import Call, History, Operation, Read
-from raytx.loadgen.tables import rows, times
+from raytx.loadgen.tables import table, times
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.place import Loss
@@ -70,11 +70,11 @@ def test_many_failovers():
 
 
 def test_lines_that_each_leave_a_quote_open(monkeypatch):
-    monkeypatch.setattr(rows, "_ROW_LINES_MAX", 5)
+    monkeypatch.setattr(table, "_ROW_LINES_MAX", 5)
 
     def prepare(count):
         def split():
-            found = rows.split_rows(['536365","85123A","6\n'] * count, ",")
+            found = table.split_rows(['536365","85123A","6\n'] * count, ",")
             assert [row.line for row in found if row.problem] == list(range(1, count + 1))
 
         return split

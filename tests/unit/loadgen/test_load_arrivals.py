@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from raytx.loadgen.clients.arrivals import NS, Arrivals, read_arrivals
-from raytx.loadgen.options import parse_arrivals
+from raytx.loadgen.load_command import parse_arrivals
 from raytx.orchestrator.errors import DefiniteError
 
 

@@ -24,9 +24,8 @@ from raytx.loadgen.clients.cpu_usage import Sample, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.compare import Comparison
 from raytx.loadgen.results.html_report import _capacity, _reasons, _svg, _utilisation, write_report
-from raytx.loadgen.results.per_second import marks_of, seconds_of
 from raytx.loadgen.results.schema import RESULT_SCHEMA, Capacity, LoadResult, Step
-from raytx.loadgen.results.summary import Summary
+from raytx.loadgen.results.summary import Summary, marks_of, seconds_of
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from raytx.loadgen import load, multi_process
+from raytx.loadgen import load, place
 from raytx.loadgen.chaos import during_load
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import run_load
@@ -151,9 +151,9 @@ def _notes_at_the_end(_plan, _run, history, pipe):
 
 
 def test_drivers_write_their_histories_when_a_run_is_ended(tmp_path, monkeypatch):
-    monkeypatch.setattr(multi_process, "_work", _notes_at_the_end)
+    monkeypatch.setattr(place, "_work", _notes_at_the_end)
     plan, history = LoadPlan(data=tmp_path, app="a:b", processes=1), tmp_path / "history"
-    with pytest.raises(KeyboardInterrupt), multi_process.driver_processes(plan, "run", [history]):
+    with pytest.raises(KeyboardInterrupt), place.driver_processes(plan, "run", [history]):
         raise KeyboardInterrupt
     assert history.read_text() == "noted"
 

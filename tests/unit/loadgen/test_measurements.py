@@ -14,7 +14,7 @@ from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver, Times
 from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
-from raytx.loadgen.results.progress import describe
+from raytx.loadgen.load import describe
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind

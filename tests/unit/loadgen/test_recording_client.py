@@ -8,8 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from raytx.loadgen.clients.closed_loop import Driver
-from raytx.loadgen.clients.history import HistoryWriter, read_history
-from raytx.loadgen.clients.recording_client import RecordedClient, histories, history_file
+from raytx.loadgen.clients.history import (
+    HistoryWriter,
+    RecordedClient,
+    histories,
+    history_file,
+    read_history,
+)
 from raytx.loadgen.workloads.workload import Answer, Work
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError

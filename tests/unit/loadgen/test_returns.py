@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 from raytx.loadgen.workloads.baskets import Baskets, Line
-from raytx.loadgen.workloads.online_retail_csv import CreditNote
-from raytx.loadgen.workloads.returns import Return, match_returns
+from raytx.loadgen.workloads.online_retail_csv import CreditNote, Return, match_returns
 
 MUG = Line("22423", 4, 1_275)
 

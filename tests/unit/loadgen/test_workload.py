@@ -6,7 +6,7 @@ import pytest
 
 from raytx.actors.shop import app
 from raytx.loadgen.workloads.baskets import Baskets, Line
-from raytx.loadgen.workloads.returns import Return
+from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.loadgen.workloads.workload import (
     OPEN_BOOKS,
     PLACE_ORDER,
