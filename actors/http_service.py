@@ -1,6 +1,6 @@
 """`HttpService`: a service that runs elsewhere, in any language, and gets its messages over HTTP.
 
-docs/http.md describes the requests and the answers.
+docs/how-to/http-service.md describes the requests and the answers.
 """
 
 from __future__ import annotations

@@ -151,7 +151,7 @@ class RefusalCode(StrEnum):
     SIMULATED_DECLINE = "SIMULATED_DECLINE"
 
 
-# For docs/reference.md
+# For docs/reference/example-shop.md
 REFUSALS: dict[RefusalCode, str] = {
     RefusalCode.OUT_OF_STOCK: (
         "a SKU has fewer units available than ordered; the message names it and what is missing"

@@ -94,7 +94,7 @@ def fields_table(model: type[BaseModel]) -> str:
         (
             f"`{name}`",
             "none" if field.default in (None, {}) else str(field.default),
-            str(field.description).replace("(tracing.md)", "(../how-to/tracing.md)"),
+            str(field.description),
         )
         for name, field in model.model_fields.items()
     ]

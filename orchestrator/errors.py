@@ -1,4 +1,4 @@
-"""Every error that raytx raises; `docs/reference.md` is generated from the catalogue of codes."""
+"""Every error that raytx raises; `docs/reference/errors.md` is generated from the catalogue."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A service's ledger: one row for each (transaction, step), and what each message does to it.
 
-`TABLE` has every transition. A message that it does not allow changes nothing. docs/protocol.md has
-the same table, generated from this one. All functions are pure.
+`TABLE` has every transition. A message that it does not allow changes nothing.
+docs/explanation/protocol.md has the same table, generated from this one. All functions are pure.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The shop with providers outside, `raytx.actors.shop.with_providers:app`.
 
 It takes the same orders and returns as `raytx.actors.shop:app`. Cards are charged at a payment
-provider, and confirmations go out by e-mail. docs/operations.md has the environment variables.
+provider, and confirmations go out by e-mail. docs/reference/example-shop.md has the environment
+variables.
 """
 
 from dataclasses import replace

@@ -177,7 +177,7 @@ def read_arrivals(
     seed: int = 1,
     form: TableFormat | None = None,
 ) -> ArrivalTrace:
-    """Read recorded arrivals; docs/load.md describes the table.
+    """Read recorded arrivals; docs/reference/load.md describes the table.
 
     Args:
         path: a table with a column of times, and perhaps one that counts arrivals until the next

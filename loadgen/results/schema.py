@@ -1,4 +1,4 @@
-"""The JSON result of a load, as `raytx load --json` prints it; docs/load.md has its fields."""
+"""The result that `raytx load --json` prints; docs/reference/load.md has its fields."""
 
 from __future__ import annotations
 

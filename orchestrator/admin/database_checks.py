@@ -33,7 +33,7 @@ def examine_database(data: Path | str) -> list[Finding]:
 
         return [Finding("database", Health.OK, url.text), *judge(read_facts(url))]
     except RaytxError as error:
-        return [Finding("database", Health.BAD, error.message, "see docs/postgres.md")]
+        return [Finding("database", Health.BAD, error.message, "see docs/how-to/postgres.md")]
 
 
 def judge(facts: Facts) -> list[Finding]:

@@ -146,7 +146,7 @@ def describe_loss(loss: Loss) -> Advice:
         Severity.BAD if loss.turns else Severity.WARN,
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
         f"outcomes that callers got from {iso(loss.kept_ms)} until then may not hold: submit "
-        "their keys again, and compare with outside systems (docs/failover.md)",
+        "their keys again, and compare with outside systems (docs/how-to/failover.md)",
     )
 
 

@@ -1,6 +1,6 @@
 """The protocol of a shard as plain code: no clock, no I/O, no randomness.
 
-`docs/protocol.md` explains the protocol. To read the code, begin with
+`docs/explanation/protocol.md` explains the protocol. To read the code, begin with
 
 - `coordinator`: every event of a shard and what follows from it, as `effects`;
 - `transaction`: the states of a transaction and of its steps;

@@ -199,7 +199,7 @@ class Settings(_Strict):
         default=None,
         description=(
             "`module:callable` that gives every actor its OpenTelemetry provider; see "
-            "[tracing](tracing.md)"
+            "[tracing](../how-to/tracing.md)"
         ),
     )
     faults: dict[str, FaultSettings] = Field(

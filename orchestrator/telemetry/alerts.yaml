@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: `rule_files: [raytx-alerts.yaml]`. What to do is in docs/operations.md of raytx.
+# Alert rules for Prometheus: `rule_files: [raytx-alerts.yaml]`. What to do is in docs/how-to/troubleshoot.md of raytx.
 groups:
   - name: raytx
     rules:

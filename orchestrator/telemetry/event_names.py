@@ -1,6 +1,6 @@
 """Every event that is written to the log files in `DIR/logs`, by its highest level.
 
-docs/reference.md lists them.
+docs/reference/telemetry.md lists them.
 """
 
 from __future__ import annotations

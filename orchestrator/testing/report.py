@@ -13,7 +13,7 @@ from raytx.orchestrator.testing.run_all import Plan, Results, tell_raised
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport
 from raytx.orchestrator.testing.simulation.simulator import Explored, tell
 
-# By their letters in docs/contributing.md
+# By their letters in docs/contributing/verification.md
 GUARANTEES = {
     "A": "all or nothing",
     "C": "the services' audits pass",

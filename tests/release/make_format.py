@@ -1,6 +1,6 @@
 """Makes the stored data directories of one data format anew, with the commit whose data they are.
 
-From the folder `tests` of this repository, with a Python that has that commit installed (docs/operations.md, "Upgrading"):
+From the folder `tests` of this repository, with a Python that has that commit installed (docs/how-to/upgrade.md, "Upgrade raytx"):
 
     PYTHONPATH=. python release/make_format.py 1
 

@@ -1,4 +1,4 @@
-"""The YAML of docs/kubernetes.md against the schemas of Kubernetes, and KubeRay's if given."""
+"""The YAML of docs/how-to/kubernetes.md against Kubernetes' schemas, and KubeRay's if given."""
 
 from __future__ import annotations
 

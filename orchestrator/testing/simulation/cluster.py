@@ -41,7 +41,7 @@ class ViolationError(Exception):
     """A guarantee was broken.
 
     Args:
-        guarantee: its letter (see docs/contributing.md).
+        guarantee: its letter (see docs/contributing/verification.md).
         text: what happened, for a person.
     """
 
