@@ -129,83 +129,73 @@ class CatalogueEntry:
 
 CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.INVALID_INPUT: CatalogueEntry(
-        "the input or a request does not fit its model; the message names the field",
+        "the input or a request does not match its model",
         True,
         "client, shard, service",
-        "correct the field named and submit again",
+        "correct the field that the message names, and submit again",
     ),
     ErrorCode.INVALID_KEY: CatalogueEntry(
-        "the idempotency key is empty, longer than 256 bytes, not valid UTF-8 or has control "
-        "characters",
+        "the idempotency key is invalid",
         True,
         "client, shard",
         "use 1 to 256 bytes of UTF-8 text without control characters",
     ),
     ErrorCode.TOO_LARGE: CatalogueEntry(
-        "the encoded input, the result of a step, or the answer to a query is larger than 4 MiB",
+        "an encoded input, step result or query answer exceeds 4 MiB",
         True,
         "client, shard, service",
-        "split the order or shorten its texts; return less from the step or the query",
+        "split the transaction, or return less data",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
-        "the deployed app has no saga of this name (or version)",
+        "the deployed app has no saga with this name or version",
         True,
         "client, shard",
         "check the name, or deploy the app that defines it",
     ),
     ErrorCode.KEY_CONFLICT: CatalogueEntry(
-        "the key is bound to a transaction with another saga or input",
+        "the key was already used with a different saga or input",
         True,
         "transaction log, shard",
-        "use a new key for a new transaction; repeat a key only with the same saga and input",
+        "use a new key for a new transaction",
     ),
     ErrorCode.OVERLOADED: CatalogueEntry(
-        "the shard, or the client, has as many open transactions as it admits, or too many of them "
-        "wait for one service; this submit began nothing (if the client refuses it, an earlier one "
-        "with the same key may have)",
+        "too many transactions are open or waiting for one service, so this submit started nothing",
         True,
         "shard, client",
-        "wait `retry_after_ms`, then submit again with the same key",
+        "wait `retry_after_ms`, then retry with the same key",
     ),
     ErrorCode.DRAINING: CatalogueEntry(
-        "the deployment is about to be stopped (`raytx down --drain`) and begins nothing new; this "
-        "submit began nothing",
+        "the deployment is about to stop, so this submit started nothing",
         True,
         "shard",
-        "wait `retry_after_ms`, then submit again with the same key, to the next deployment if "
-        "there is one",
+        "wait `retry_after_ms`, then retry with the same key",
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
-        "a service at which the saga prepares is known to be down (its circuit breaker is open), "
-        "or PostgreSQL is away or full; this submit began nothing (an earlier one with the same "
-        "key may have). As the code of an ABORTED outcome: a service's provider does not answer",
+        "a required service or PostgreSQL is unavailable, so this submit started nothing. In an "
+        "ABORTED outcome, a service's provider is down",
         True,
         "shard, client",
-        "wait `retry_after_ms`, then submit again with the same key (after ABORTED, with a new "
-        "one); `raytx status` shows what is wrong",
+        "wait `retry_after_ms`, then retry with the same key, or with a new key after an abort; "
+        "`raytx status` shows the cause",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
-        "the deadline passed before the transaction was decided; it was aborted",
+        "the transaction was aborted because its deadline passed",
         True,
         "shard",
-        "submit with a new key and perhaps a longer deadline_ms",
+        "submit with a new key, and consider a longer `deadline_ms`",
     ),
     ErrorCode.CANCELLED: CatalogueEntry(
-        "the transaction was cancelled before it was decided",
-        True,
-        "shard",
-        "nothing: a caller asked for it",
+        "the transaction was cancelled before it was decided", True, "shard", "no action is needed"
     ),
     ErrorCode.SERVICE_UNAVAILABLE: CatalogueEntry(
-        "a service did not answer, or failed with transient errors, until the retries or the "
-        "deadline ran out; the transaction was aborted",
+        "the transaction was aborted because a service stayed silent or kept failing",
         True,
         "shard",
-        "look at the service named in the outcome, then submit with a new key",
+        "check the service that the outcome names, then submit with a new key",
     ),
     ErrorCode.SERVICE_ERROR: CatalogueEntry(
-        "a service's code raised an exception; its writes were discarded, and the attempt is "
-        "retried like one with a transient error (a query is not)",
+        "a service's code raised an exception, and its writes were discarded. Steps are retried; "
+        "queries are not",
         True,
         "service",
         "read the traceback in the service's log and fix the bug",
@@ -219,149 +209,136 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "`raytx retry` runs a step again that a service has parked",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
-        "the transaction was open at several crashes of its shard without progress, and is tried "
-        "alone now",
+        "the transaction may be crashing its shard, and is being tried alone",
         False,
         "shard",
-        "wait: it goes on if it is harmless, and is quarantined if the shard crashes again",
+        "wait until it continues or is quarantined",
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(
-        "no transaction has this id (or key)",
+        "no transaction has this id or key",
         True,
         "shard, client",
-        "check the id; by key, submit it",
+        "check the id, or submit the key",
     ),
     ErrorCode.NOT_READY: CatalogueEntry(
-        "the shard has not recovered its partitions yet, or does not own this one",
-        False,
-        "shard",
-        "ask again",
+        "the shard is still recovering, or does not own this partition", False, "shard", "ask again"
     ),
     ErrorCode.FENCED: CatalogueEntry(
-        "the sender's epoch is lower than one already seen: another process has taken over",
+        "another process has taken over from the sender",
         False,
         "transaction log, service",
-        "nothing: that process finishes the transaction",
+        "no action is needed",
     ),
     ErrorCode.LATE_PREPARE: CatalogueEntry(
-        "a prepare arrived after the rollback of its step and was refused",
-        True,
-        "service",
-        "nothing: the transaction was aborted",
+        "a prepare arrived after its own rollback", True, "service", "no action is needed"
     ),
     ErrorCode.EXPIRED: CatalogueEntry(
-        "a prepare or perform is older than the retention watermark; it is never run",
+        "a prepare or perform is older than the retention watermark, and was not run",
         True,
         "service",
         "submit again with a new key",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
-        "a repeated prepare has another request than the first one",
+        "a retried prepare has a different request than the original",
         True,
         "service",
-        "make the step's request builder a pure function of input and results",
+        "make the step's request builder deterministic",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
-        "the protocol forbids the message in the ledger's state; nothing was changed, and the step "
-        "is parked",
+        "the message contradicts the ledger, so nothing was changed and the step is parked",
         True,
         "service",
-        "run `raytx audit`; an operator has to look",
+        "run `raytx audit`, and investigate",
     ),
     ErrorCode.UNREACHABLE: CatalogueEntry(
         "the deployment cannot be reached",
         False,
         "client, command line",
-        "check `raytx status`; what was submitted may have happened: ask again by key",
+        "check `raytx status`, then ask again with the same key, because the submit may have "
+        "succeeded",
     ),
     ErrorCode.PENDING: CatalogueEntry(
-        "the wait for the outcome timed out; the transaction goes on",
+        "the wait timed out, and the transaction continues",
         False,
         "client",
         "wait again on the handle, or ask by id or key",
     ),
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
-        "a step's request builder raised, or made a request of more than 16 MiB; before the "
-        "decision the transaction is aborted, after it the step is parked",
+        "a request builder raised an exception or built more than 16 MiB. An undecided "
+        "transaction aborts; otherwise the step is parked",
         True,
         "shard",
-        "fix the builder: it must be a pure function of input and results",
+        "fix the request builder",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
-        "a saga's definition is wrong; the message names the step",
+        "a saga's definition is invalid",
         True,
         "Saga, Step, App",
-        "fix the definition",
+        "fix the step that the message names",
     ),
     ErrorCode.SERVICE_DEFINITION: CatalogueEntry(
-        "a service class lacks a method or a type annotation; the message names it",
+        "a service's definition is invalid",
         True,
         "Service, App",
-        "fix the class",
+        "fix the method or annotation that the message names",
     ),
     ErrorCode.CONFIG: CatalogueEntry(
-        "a setting or an option is unknown or out of range, the app cannot be imported, another "
-        "app or version runs there, or something that is needed is not installed; the message says "
-        "which",
+        "a setting or option is invalid, the app cannot be imported, a different app is running, "
+        "or a dependency is missing",
         True,
         "command line, client, actors",
-        "correct what the message names",
+        "correct the problem that the message names",
     ),
     ErrorCode.DATA_DIR: CatalogueEntry(
-        "the data directory is a file, cannot be written or is not one of raytx",
+        "the data directory is a file, is not writable, or does not belong to raytx",
         True,
         "command line, client",
-        "name a directory that can be written",
+        "choose a writable directory",
     ),
     ErrorCode.DATA_DIR_IN_USE: CatalogueEntry(
-        "another deployment runs on this data directory",
+        "another deployment is running on this data directory",
         True,
         "command line, client",
         "use that deployment, or stop it first (`raytx down`)",
     ),
     ErrorCode.STORE_REFUSED: CatalogueEntry(
-        "a database is missing, damaged, an older copy, or lacks records; the message says which "
-        "and where",
+        "a database is missing, damaged, outdated or incomplete",
         True,
         "transaction log, service",
-        "restore the newest copy of the whole data directory; never start with a part of it",
+        "restore the newest copy of the whole data directory, never a part of it",
     ),
     ErrorCode.DISK_FULL: CatalogueEntry(
-        "the disk of the transaction log or of a service is full: nothing new is begun, and open "
-        "transactions are finished",
+        "a disk is full, so new transactions are rejected while open ones finish",
         True,
         "transaction log, service",
-        "free some space, then submit again with the same key (after an abort: with a new one)",
+        "free some space, then retry with the same key, or with a new key after an abort",
     ),
     ErrorCode.TRACE_ROW: CatalogueEntry(
-        "a row of the trace cannot be parsed; the message names row and column",
+        "a row of the trace cannot be parsed",
         True,
         "load generator",
-        "correct the row, or pass --skip-bad",
+        "correct the row, or pass `--skip-bad`",
     ),
     ErrorCode.PAUSED: CatalogueEntry(
-        "an operator has paused the saga, or a service that it needs; nothing was begun (a repeat "
-        "of an accepted submit is answered all the same)",
+        "an operator has paused the saga or one of its services, so this submit started nothing",
         True,
         "shard",
-        "wait until it is resumed (`raytx status` shows who paused it), then submit again with the "
-        "same key",
+        "retry with the same key once it is resumed; `raytx status` shows who paused it",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
-        "only a parked step of a decided transaction can be resolved; the message gives the step's "
-        "state",
+        "only a parked step of a decided transaction can be resolved",
         True,
         "shard, transaction log",
-        "undecided: `raytx cancel`; not parked: wait, or `raytx retry`",
+        "use `raytx cancel` if the transaction is undecided; otherwise wait or use `raytx retry`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
-        "an operator's action came too late: the transaction has another decision, or has ended",
+        "the transaction was already decided differently, or has ended",
         True,
         "operator actions",
-        "nothing; `raytx show` shows how it ended",
+        "see `raytx show` for its outcome",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
-        "a request over HTTP has no valid token, or comes from another web site",
+        "an HTTP request has no valid token, or comes from another website",
         True,
         "HTTP API",
         "send the token of `raytx serve`: Authorization: Bearer TOKEN",

@@ -49,13 +49,17 @@ class FaultSettings(_Strict):
         default=0.0, description="a prepare is refused with `SIMULATED_DECLINE`"
     )
     transient: Probability = Field(
-        default=0.0, description="a transient error is answered, and nothing is done"
+        default=0.0, description="the service replies with a transient error and does nothing"
     )
     latency_ms: int = Field(
         default=0, ge=0, le=600_000, description="every prepare or perform waits this long first"
     )
-    tail_ms: int = Field(default=0, ge=0, le=600_000, description="some wait this much longer")
-    tail_probability: Probability = Field(default=0.0, description="the share of those")
+    tail_ms: int = Field(
+        default=0, ge=0, le=600_000, description="extra delay for some prepares and performs"
+    )
+    tail_probability: Probability = Field(
+        default=0.0, description="share of them that get the extra delay"
+    )
     hang: Probability = Field(
         default=0.0, description="the attempt does nothing and is never answered"
     )
@@ -70,8 +74,7 @@ class FaultSettings(_Strict):
         description="the process dies after the operation is durable and before it is answered",
     )
     seed: int = Field(
-        default=1,
-        description="seed of all random choices of this service; `raytx load --seed` sets it",
+        default=1, description="seed of this service's random choices; `raytx load --seed` sets it"
     )
 
 
@@ -79,25 +82,18 @@ class Settings(_Strict):
     """The settings of a deployment; times in milliseconds."""
 
     shards: int = Field(
-        default=1, ge=1, le=64, description="number of orchestrators; may differ at every start"
+        default=1, ge=1, le=64, description="number of shards; can change at every start"
     )
     open_transactions_max: int = Field(
         default=4_096,
         ge=1,
         le=1_000_000,
-        description=(
-            "how many transactions may be open in a shard; beyond that, new ones are "
-            "refused with `E_OVERLOADED` and a time to try again. At most half of them "
-            "may wait for one service"
-        ),
+        description="open transactions per shard; beyond that, submits get `E_OVERLOADED`",
     )
     in_doubt_after_ms: int = Field(
         default=5_000,
         ge=100,
-        description=(
-            "when a service asks for the outcome of a transaction that it has prepared, "
-            "and heard nothing of since"
-        ),
+        description="how long a service waits before it asks for a prepared step's decision",
     )
     retention_ms: int = Field(
         default=7 * 24 * 3_600_000,
@@ -113,88 +109,74 @@ class Settings(_Strict):
         default=100,
         ge=1,
         le=100_000,
-        description="how many messages a shard may always repeat to one service in a second",
+        description="retries per second that a shard can always send to one service",
     )
     repeats_percent: int = Field(
         default=10,
         ge=0,
         le=100,
-        description=(
-            "how many more it may repeat, as a percentage of the messages that it sends "
-            "there for the first time"
-        ),
+        description="additional retries, as a percentage of first attempts",
     )
     breaker_failures: int = Field(
         default=10,
         ge=0,
         le=100_000,
         description=(
-            "a service's circuit breaker opens after this many transactions have failed "
-            "there; 0: it never opens"
+            "failed transactions needed to open a service's circuit breaker; 0 disables it"
         ),
     )
     breaker_silent_ms: int = Field(
         default=4_000,
         ge=0,
         le=600_000,
-        description="and if nothing came from the service for this long after the first timeout",
+        description="how long the service must also have been silent since the first timeout",
     )
     breaker_probe_ms: int = Field(
         default=1_000,
         ge=10,
         le=60_000,
-        description=(
-            "while a breaker is open, 3 messages are sent in this time to find out "
-            "whether the service is back"
-        ),
+        description="interval at which an open breaker sends 3 probes",
     )
     outside_calls_max: int = Field(
         default=256,
         ge=1,
         le=100_000,
         description=(
-            "how many calls to the outside (`ask_x`, `async def` handlers) a service makes at "
-            "once; the others wait for their turn. `async def` prepares and performs leave a "
-            "quarter to commits and rollbacks"
+            "concurrent external calls per service; async handlers reserve a quarter for commits "
+            "and rollbacks"
         ),
     )
     stuck_after_ms: int = Field(
         default=60_000,
         ge=1_000,
         description=(
-            "a log, service or shard that works without progress for this long ends its "
-            "process, and Ray starts another. Keep it far above the slowest commit of "
-            "the disk"
+            "an actor restarts after this long without progress; keep it far above the slowest "
+            "disk commit"
         ),
     )
     transport: Transport = Field(
         default=Transport.DIRECT,
-        description=(
-            "how the processes call each other: by `direct` connections, or by `ray` actor calls"
-        ),
+        description="`direct` connections between processes, or `ray` actor calls",
     )
     log_level: LogLevel = Field(
-        default=LogLevel.INFO,
-        description="DEBUG, INFO, WARNING, ERROR, or OFF: no lines and no files",
+        default=LogLevel.INFO, description="DEBUG, INFO, WARNING, ERROR or OFF"
     )
     metrics_ms: int = Field(
         default=5_000,
         ge=0,
         le=3_600_000,
-        description=(
-            "how often every actor gives its metrics to Ray, and so to Prometheus; 0: never"
-        ),
+        description="interval at which actors publish metrics; 0 disables publishing",
     )
     store_resource: str | None = Field(
         default=None,
         description=(
-            "with `--address`: Ray resource of the node where log and services run. With a "
-            "directory on a network file system only one machine may have it: several are refused "
-            "at the start (`E_CONFIG`), and a second one when it opens a database "
-            "(`E_STORE_REFUSED`)"
+            "with `--address`, the Ray resource that places the log and services; if the "
+            "directory is on a network file system, only one machine may have it"
         ),
     )
-    shard_resource: str | None = Field(default=None, description="the same for the shards")
+    shard_resource: str | None = Field(
+        default=None, description="with `--address`, the Ray resource that places the shards"
+    )
     tracing: str | None = Field(
         default=None,
         description=(
@@ -203,7 +185,7 @@ class Settings(_Strict):
         ),
     )
     faults: dict[str, FaultSettings] = Field(
-        default={}, description="simulated failures by service, [below](#simulated-failures)"
+        default={}, description="simulated failures, by service name"
     )
 
     def flow_control(self) -> FlowControlPolicy:

@@ -41,128 +41,98 @@ _SHARD = (
         "Transactions decided; the code of a commit is empty",
         ("saga", "outcome", "code"),
     ),
-    Metric("rejected", Type.COUNTER, "Requests refused before anything was begun", ("code",)),
-    Metric("open", Type.GAUGE, "Transactions that a shard holds open"),
+    Metric("rejected", Type.COUNTER, "Submits rejected before they started", ("code",)),
+    Metric("open", Type.GAUGE, "Open transactions in a shard"),
     Metric(
-        "decide_ms", Type.HISTOGRAM, "From accepted to the durable decision", ("saga", "outcome")
+        "decide_ms",
+        Type.HISTOGRAM,
+        "Time from acceptance to the durable decision",
+        ("saga", "outcome"),
     ),
     Metric(
         "end_ms",
         Type.HISTOGRAM,
-        "From the decision to the last acknowledgement",
+        "Time from the decision to the last acknowledgement",
         ("saga", "outcome"),
     ),
     Metric(
         "step_ms",
         Type.HISTOGRAM,
-        "From the first attempt of a step's message to its answer; phase: prepare, or finish "
-        "for commit, rollback and perform",
+        "Time from a step's first attempt to its reply; phase is prepare or finish",
         ("service", "step", "phase"),
     ),
     Metric(
         "retries",
         Type.COUNTER,
-        "Answers after which a shard tries again: not yet, or a transient error",
+        "Replies that cause a retry: not yet, or a transient error",
         ("service", "code"),
     ),
     Metric(
         "timeouts",
         Type.COUNTER,
-        "Attempts that timed out and were repeated, except after the answer *not yet*",
+        "Attempts that timed out, other than after a not-yet reply",
         ("service",),
     ),
     Metric("parkings", Type.COUNTER, "Steps that were parked", ("service", "code")),
-    Metric(
-        "fenced", Type.COUNTER, "Times that a participant or the log refused a shard's stale epoch"
-    ),
-    Metric("service_lost", Type.COUNTER, "Outages of a service, as a shard saw them", ("service",)),
+    Metric("fenced", Type.COUNTER, "Rejections of a shard's stale epoch"),
+    Metric("service_lost", Type.COUNTER, "Service outages seen by a shard", ("service",)),
     Metric(
         "breaker",
         Type.GAUGE,
         "Circuit breaker of a service: 0 closed, 1 half open, 2 open",
         ("service",),
     ),
-    Metric("waiting", Type.GAUGE, "Steps that wait for a service's answer", ("service",)),
-    Metric(
-        "outstanding",
-        Type.GAUGE,
-        "Messages to a service that are queued or not answered",
-        ("service",),
-    ),
-    Metric("append_queue", Type.GAUGE, "Records of a shard that wait for the append under way"),
-    Metric("append_records", Type.HISTOGRAM, "Records of one append to the log"),
-    Metric(
-        "append_ms", Type.HISTOGRAM, "From sending an append to its durable reply, repeats included"
-    ),
+    Metric("waiting", Type.GAUGE, "Steps waiting for a service's reply", ("service",)),
+    Metric("outstanding", Type.GAUGE, "Queued or unanswered messages to a service", ("service",)),
+    Metric("append_queue", Type.GAUGE, "Records waiting for a shard's next append"),
+    Metric("append_records", Type.HISTOGRAM, "Records per append"),
+    Metric("append_ms", Type.HISTOGRAM, "Time until an append is durable, including retries"),
     Metric("partitions", Type.GAUGE, "Partitions that a shard holds"),
 )
 _LOG = (
-    Metric("log_appends", Type.COUNTER, "Appends that were stored"),
-    Metric("log_records", Type.COUNTER, "Records that were stored"),
-    Metric(
-        "log_commit_records", Type.HISTOGRAM, "Records that shared one commit, and so one fsync"
-    ),
-    Metric("log_queue", Type.GAUGE, "Appends and jobs that wait for the log's next commit"),
-    Metric("log_open", Type.GAUGE, "Transactions that have not ended, as the log knows it"),
+    Metric("log_appends", Type.COUNTER, "Appends stored"),
+    Metric("log_records", Type.COUNTER, "Records stored"),
+    Metric("log_commit_records", Type.HISTOGRAM, "Records per commit"),
+    Metric("log_queue", Type.GAUGE, "Appends and jobs waiting for the log's next commit"),
+    Metric("log_open", Type.GAUGE, "Open transactions in the log"),
     Metric("parked", Type.GAUGE, "Transactions with a parked step"),
     Metric("parked_steps", Type.GAUGE, "Parked steps", ("code",)),
     Metric("database_away", Type.GAUGE, "1 while the log waits for PostgreSQL, else 0"),
     Metric(
         "database_losses",
         Type.GAUGE,
-        "Failovers and restores of the last 24 hours that lost commits, or may have",
+        "Failovers and restores in the last 24 hours that may have lost commits",
     ),
     Metric("lost_decisions", Type.GAUGE, "Decisions that PostgreSQL lost in the last 24 hours"),
-    Metric("disk_free_bytes", Type.GAUGE, "Room left on the disk of the data directory"),
+    Metric("disk_free_bytes", Type.GAUGE, "Free space in the data directory"),
     Metric("log_files_bytes", Type.GAUGE, "Size of the JSON log files of all processes"),
 )
 _SERVICE = (
-    Metric(
-        "answers",
-        Type.COUNTER,
-        "Answers of a service, by message and status",
-        ("service", "message", "status"),
-    ),
-    Metric("batch_messages", Type.HISTOGRAM, "Messages in one local transaction", ("service",)),
+    Metric("answers", Type.COUNTER, "Replies sent by a service", ("service", "message", "status")),
+    Metric("batch_messages", Type.HISTOGRAM, "Messages per database transaction", ("service",)),
     Metric(
         "batch_ms",
         Type.HISTOGRAM,
-        "One local transaction: handlers, writes and commit",
+        "Duration of a batch, including handlers and commit",
         ("service",),
     ),
-    Metric("pending", Type.GAUGE, "Messages that wait for a service's next batch", ("service",)),
-    Metric(
-        "held",
-        Type.GAUGE,
-        "Prepared rows: the service voted yes and has no decision yet",
-        ("service",),
-    ),
-    Metric(
-        "in_doubt",
-        Type.GAUGE,
-        "Prepared rows without a decision for so long that the service asks for it",
-        ("service",),
-    ),
-    Metric("inquiries", Type.COUNTER, "Requests for the decision of rows in doubt", ("service",)),
+    Metric("pending", Type.GAUGE, "Messages waiting for a service's next batch", ("service",)),
+    Metric("held", Type.GAUGE, "Prepared steps without a decision", ("service",)),
+    Metric("in_doubt", Type.GAUGE, "Prepared steps whose decision is overdue", ("service",)),
+    Metric("inquiries", Type.COUNTER, "Requests for overdue decisions", ("service",)),
 )
 _STORED = (
-    Metric("commit_ms", Type.HISTOGRAM, "One commit of a database: write and fsync"),
+    Metric("commit_ms", Type.HISTOGRAM, "Duration of a database commit, including fsync"),
     Metric("database_bytes", Type.GAUGE, "Size of a database with its write-ahead log"),
 )
 _EVERY = (
-    Metric("serving", Type.GAUGE, "1 while an actor serves, else 0"),
-    Metric(
-        "epoch",
-        Type.GAUGE,
-        "A shard's highest partition epoch; for log and services the owner epoch of their database",
-    ),
-    Metric(
-        "restarts", Type.GAUGE, "Recoveries in this run: starts of an actor after its first one"
-    ),
+    Metric("serving", Type.GAUGE, "1 while an actor is serving, else 0"),
+    Metric("epoch", Type.GAUGE, "A shard's highest partition epoch, or a database's owner epoch"),
+    Metric("restarts", Type.GAUGE, "Restarts of an actor since the deployment started"),
     Metric(
         "connections_refused",
         Type.COUNTER,
-        "Connections that an actor ended because of what they sent",
+        "Connections closed because of invalid input",
         ("reason",),
     ),
 )
