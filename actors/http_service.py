@@ -47,20 +47,20 @@ class HttpService(Service):
     Args:
         name: the service's name.
         url: http or https. A user and password in it are sent as Basic authentication.
-        operations: what it prepares, commits and rolls back. Either names, whose requests and
-            results are JSON objects, or by name the pydantic models (request, result).
-        after_commit: likewise what it performs after the commit.
-        secret: signs the requests: `whsec_` and the base64 of at least 24 random bytes. By default
-            it is in the environment variable RAYTX_NAME_SECRET, with the service's name in
-            capitals; if that is not set, requests are not signed.
-        call_ms_max: how long a request may take, in ms; by default that of every service. It has
-            its effect within this time, or never.
-        transport: of httpx2, a stand-in for tests, or one with a client certificate. It replaces
-            the proxy in the environment variable RAYTX_PROXY.
+        operations: the operations that it prepares, commits and rolls back. Give a list of names to
+            exchange plain JSON objects, or map each name to its (request, result) models.
+        after_commit: the operations that it performs after the commit, in the same form.
+        secret: signs the requests: `whsec_` followed by at least 24 random bytes in base64. The
+            default is the environment variable RAYTX_NAME_SECRET, with the service's name in
+            capitals. Without either, requests are not signed.
+        call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. The
+            request must take effect within this time or never.
+        transport: an httpx2 transport, such as a fake for tests or one with a client certificate.
+            It replaces the proxy in the environment variable RAYTX_PROXY.
 
     Raises:
-        DefiniteError: E_SERVICE_DEFINITION, naming the argument that is wrong; E_CONFIG where
-            the secret or the proxy is invalid, or httpx2 is not installed.
+        DefiniteError: E_SERVICE_DEFINITION, naming the invalid argument; E_CONFIG if the secret or
+            the proxy is invalid, or httpx2 is not installed.
     """
 
     def __init__(

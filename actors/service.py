@@ -43,40 +43,38 @@ __all__ = ["Call", "NotYet", "Operation", "Refused", "Service", "State"]
 
 
 class Service:
-    """Base class of every service, which takes part in transactions with a state of its own.
+    """Base class of services, which own some state and take part in transactions.
 
     A subclass has a `name` and, for each operation x, one of two sets of methods:
 
-    - `prepare_x`, `commit_x` and `rollback_x`: a step that votes. Prepare checks the request and
-      takes what is needed (stock, money); commit makes it final and gives what is to be given;
-      rollback takes back what prepare did.
-    - `perform_x`: a step after the commit, which is never undone.
+    - `prepare_x`, `commit_x` and `rollback_x`. Prepare checks the request and applies debits
+      (stock, money). Commit makes them final and applies credits. Rollback undoes the prepare.
+    - `perform_x`, which runs after the commit and is never undone.
 
-    `async def ask_x`, optional, runs before either and may wait for something outside. If it
-    raises, nobody knows what was done outside: it is called again, also when the transaction has
-    aborted, until it returns or the step is parked for an operator. Return a failure that is
-    certain, and let `prepare_x` answer `Refused`.
+    These handlers are deterministic functions of the state and the request. Requests and results
+    are pydantic models. Reading from the state returns a copy, so assign a value to change it. A
+    handler's writes are discarded if it raises or refuses. Do not modify the request, because
+    commit and rollback may receive the same object.
 
-    The methods of an operation may also be `async def`, all of them, to work at a provider outside.
-    They take a `Call` instead of the state. `rollback_x` gets None as the result where it is
-    unknown what the prepare has done, and undoes that by the key of the call. `commit_x` may return
-    `Refused`: then an operator has to look at the step.
+    To call an external provider, make all handlers of the operation `async def`. They receive a
+    `Call` instead of the state. If the prepare's effect is unknown, `rollback_x` gets None as the
+    result and must undo by the call's key. `commit_x` may return `Refused`, which parks the step
+    for an operator.
 
-    `query_x(state, request)` answers a client without a transaction, from what is committed and
-    held. It cannot write.
+    To combine an external call with the state, add `async def ask_x`, which runs before the prepare
+    or perform. If it raises, its effect is unknown, so it is retried even after an abort, until it
+    returns or the step is parked. Return a definite failure instead, and let `prepare_x` turn it
+    into `Refused`.
 
-    The other methods are synchronous, deterministic functions of (state, request). Requests and
-    results are pydantic models. A value read from the state is a copy: assign it to change the
-    state. What a method wrote is dropped if it raises or refuses. Do not change the request:
-    commit and rollback may get the object that prepare got.
+    `query_x(state, request)` reads committed and held state without a transaction.
 
-    Every actor imports the app by its path, so the class must be importable. A subclass with an
-    `__init__` of its own calls `super().__init__()`. It may create asyncio clients there: they
-    belong to the event loop of the `async def` methods.
+    Every actor imports the app, so the class must be importable. A subclass that defines `__init__`
+    must call `super().__init__()`. It may create asyncio clients there, which bind to the event
+    loop of the `async def` methods.
 
     Raises:
-        DefiniteError: E_SERVICE_DEFINITION where a method or an annotation is wrong, naming class
-            and method.
+        DefiniteError: E_SERVICE_DEFINITION if a method or annotation is wrong, naming the class and
+            the method.
     """
 
     name: str = ""

@@ -77,15 +77,15 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class NotYet:
-    """No decision yet: nothing is written, and the operation is called again, up to the deadline.
+    """A handler's reply that it cannot decide yet: nothing is written, and it is called again.
 
     Args:
-        reason: for a person to read.
-        retry_after_ms: how long to wait at least, up to an hour; by default the step's
-            `RetryPolicy` alone decides.
+        reason: shown to operators while the step waits.
+        retry_after_ms: the minimum delay, up to an hour; by default the step's `RetryPolicy`
+            decides.
 
     Raises:
-        ValueError: the time is no whole number from 0.
+        ValueError: the delay is not a non-negative integer.
     """
 
     reason: str = ""
@@ -100,16 +100,15 @@ class NotYet:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """What an `async def` handler knows about its call, where others have the state.
+    """The identifiers that an `async def` handler receives instead of the state.
 
     Attributes:
-        key: names the step. Every call for it has this key, and no other step has it.
-        request_key: names the request: it differs for prepare, commit, rollback and perform, and
-            is the same for all attempts. A provider takes it as the idempotency key. Only a
-            rollback whose result is None has a new one each time: it has to be done again, and a
-            provider does nothing for a key that it has seen.
-        attempt: counts the attempts, from 1, and again from 1 if an orchestrator restarts: the
-            first one may not be the first call.
+        key: identifies the step, as `TRANSACTION-STEP`. It is the same in all of the step's calls.
+        request_key: the idempotency key to send to the provider. It differs between prepare,
+            commit, rollback and perform, and stays the same across retries. The exception is a
+            rollback whose result is None: it must run again, so it gets a new key each time.
+        attempt: the attempt number, from 1. It restarts at 1 when a shard restarts, so attempt 1
+            may not be the first call.
         transaction: the transaction's id.
         step: the step's name.
     """

@@ -291,10 +291,10 @@ class Client:
         return str(parse(traceparent))
 
     def close(self) -> None:
-        """Close the connection.
+        """Close the connection. Pending handles raise E_UNREACHABLE.
 
-        An embedded deployment ends with the last program that uses it. This method then waits for
-        its end, before which the services apply what is decided.
+        If this is the last client of an embedded deployment, wait until the services have applied
+        the decisions and the deployment has stopped.
         """
         _CLIENTS.discard(self)
         if self._connection.close():
@@ -321,19 +321,17 @@ def connect(
     settings: Settings | None = None,
     address: str | None = None,
 ) -> Client:
-    """Connect to the deployment that runs on a data directory, or start an embedded one there.
+    """Connect to the deployment on a data directory, or start an embedded one there.
 
-    An embedded deployment runs in a process of its own. Every program that connects uses the same
-    one, and it ends with the last of them. This process needs no connection to Ray, and may have
-    any.
+    An embedded deployment runs in a separate process. All programs that connect share it, and it
+    stops when the last one closes. The caller needs no Ray connection, and may have its own.
 
     Args:
-        data: the data directory.
-        app: the app, or its import path (`package.module:attribute`); needed where nothing runs or
-            ever ran.
-        settings: for a deployment that is started. The default is those of the last start there,
-            without simulated failures.
-        address: of a Ray cluster to start it on; a private local one by default.
+        data: the data directory, or a PostgreSQL URL.
+        app: the app, or its import path (`package.module:attribute`); required on the first start.
+        settings: used only if this call starts the deployment. The default is the settings of the
+            last start, without simulated failures.
+        address: the Ray cluster to start on; by default, a private local one.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.

@@ -203,11 +203,11 @@ class Handle(Pending[Outcome]):
         """Wait for the outcome; on an event loop, use `await handle` instead.
 
         Raises:
-            DefiniteError: refused before anything was begun (E_KEY_CONFLICT, E_OVERLOADED,
-                E_UNAVAILABLE, E_INVALID_INPUT...); a `RefusedForNowError` says after how long to
-                try again.
-            IndefiniteError: E_PENDING after `timeout_s` seconds (the transaction goes on: wait or
-                ask again), or the client was closed.
+            DefiniteError: the request was rejected and started nothing (E_KEY_CONFLICT,
+                E_OVERLOADED, E_UNAVAILABLE, E_INVALID_INPUT...). A `RefusedForNowError` says when
+                to retry.
+            IndefiniteError: E_PENDING after `timeout_s` seconds, while the transaction continues;
+                E_UNREACHABLE if the result is unknown, for example because the client was closed.
         """
         if not self._wait(timeout_s):
             raise IndefiniteError(

@@ -79,9 +79,9 @@ class ProviderBooks:
 
 
 def provider_books() -> ProviderBooks:
-    """Return the books for the request that a stand-in is answering.
+    """Return the books in which a fake provider records the current request's effect.
 
-    Outside a simulated run, and in an `ask_x`, they are new ones, which nobody checks.
+    Outside a simulated run, and in an `ask_x`, they are temporary and are not checked.
     """
     return _opened.get(None) or ProviderBooks()
 
