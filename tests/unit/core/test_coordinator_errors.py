@@ -6,6 +6,7 @@ import pytest
 
 from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.effects import (
+    CoreCall,
     Effects,
     LogEvent,
     Lookup,
