@@ -92,12 +92,7 @@ def retry_after_ms(open_count: int) -> int:
 
 
 class Paused:
-    """The sagas and services that operators have paused; false if there are none.
-
-    Attributes:
-        pauses: as the log has them.
-        services: names of the paused services.
-    """
+    """The sagas and services that operators have paused; false if there are none."""
 
     def __init__(self, pauses: Pauses) -> None:
         self.pauses = pauses

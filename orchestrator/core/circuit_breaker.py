@@ -53,8 +53,6 @@ class BreakerPolicy:
 
 
 class BreakerState(StrEnum):
-    """Whether messages leave."""
-
     CLOSED = "closed"
     OPEN = "open"
     # Probes are on their way
@@ -62,21 +60,15 @@ class BreakerState(StrEnum):
 
 
 class Cause(StrEnum):
-    """Why a breaker is open."""
-
     SILENT = "silent"
     FAILING = "failing"
 
 
 class Breaker:
-    """The circuit breaker of one service.
+    """The circuit breaker of one service; `on_change` gets the reason when it opens or closes.
 
-    Invariant: `has_failures` is false only while the breaker is closed and no failure has come
-    since the counters were reset; then nothing is counted.
-
-    Args:
-        policy: its limits.
-        on_change: called when it opens or closes, with the reason as a message.
+    Invariant: `has_failures` is false only while the breaker is closed and nothing has failed since
+    the counters were reset. Nothing is counted then.
     """
 
     __slots__ = (
@@ -198,11 +190,9 @@ class Breaker:
             )
 
     def may_send(self, now_ms: int, *, finishing: bool) -> bool:
-        """Whether a message may leave; while the breaker is not closed, it counts as a probe.
+        """Whether a message may be sent; unless the breaker is closed, it counts as a probe.
 
-        Args:
-            now_ms: the time.
-            finishing: whether it is a commit or a rollback.
+        `finishing` is true for a commit or a rollback.
         """
         if self.state is BreakerState.CLOSED or (finishing and self.cause is Cause.FAILING):
             return True

@@ -75,21 +75,16 @@ _SHARD_IS_FULL = "the shard admits no more open transactions"
 
 
 class Coordinator:
-    """All open transactions of the partitions that a shard owns.
+    """The open transactions of the partitions that a shard owns.
 
-    Args:
-        sagas: definitions by (name, version).
-        open_max: how many transactions may be open before new ones are refused.
-        services: names of the deployed services; those that the sagas use may be left out.
-        quarantine_after: crashes in a row without progress that make a transaction suspect; see
-            `recovery`.
-        flow_control: how much may be sent to a service that does not answer well.
+    `services` needs to name only the deployed services that no saga uses. The shell sets the
+    attributes.
 
     Attributes:
-        watermark_ms: of the log; set by the shell.
-        clock_step_ms: how far the wall clock has been set since the start; set by the shell.
-        drain_until_ms: nothing new is begun before this time; set by the shell.
-        log_waits_for: why the log cannot reach its database, else ""; set by the shell.
+        watermark_ms: the log's retention watermark.
+        clock_step_ms: how far the wall clock has been set since the start.
+        drain_until_ms: no transaction begins before this time.
+        log_waits_for: why the log cannot reach its database, or "".
     """
 
     def __init__(
@@ -123,7 +118,7 @@ class Coordinator:
         self._open_max = open_max
         # How many steps may wait for one service
         self._waiting_max = max(1, open_max // 2)
-        # How many may wait for the calls to the outside of one operation
+        # How many may wait for the external calls of one operation
         self._outside_max = max(1, open_max // 4)
         # Results of `_overload_of` by saga, for one call of `submit`: it sends nothing, so they
         # do not change
@@ -178,10 +173,7 @@ class Coordinator:
         return effects
 
     def receive(self, replies: Iterable[Reply], now_ms: int) -> Effects:
-        """Votes and acknowledgements of a participant.
-
-        Those of transactions that are not open here are out of date and ignored.
-        """
+        """Handle votes and acknowledgements; those of transactions that are not open are stale."""
         effects = self._start_call(now_ms)
         open_by_id, protocol = self._open.by_id, self._protocol
         for reply in replies:
@@ -191,7 +183,7 @@ class Coordinator:
         return effects
 
     def tick(self, now_ms: int) -> Effects:
-        """Handle deadlines and repeats that are due; call it at `next_due_ms`."""
+        """Handle deadlines and retries that are due; call it at `next_due_ms`."""
         effects = self._start_call(now_ms)
         for identity in self._timers.due(now_ms):
             txn = self._open.by_id.get(identity)
@@ -282,13 +274,12 @@ class Coordinator:
         return Command(inquiry.transaction, inquiry.step, kind, 0, epoch, "", resolved=resolved)
 
     def act(self, caller: ReplyTo, request: ActRequest, now_ms: int) -> Effects:
-        """An operator acts on one transaction: retry, cancel or resolve."""
         effects = self._start_call(now_ms)
         self._operator_actions.act(caller, request)
         return effects
 
     def pause(self, pauses: Pauses, now_ms: int) -> Effects:
-        """Take over what is paused from the log, unless it is older than what is known here."""
+        """Apply the log's pauses, unless newer ones are known already."""
         effects = self._start_call(now_ms)
         if pauses.version > self._paused.pauses.version:
             self._paused = admission.Paused(pauses)
@@ -298,13 +289,7 @@ class Coordinator:
     def take_partitions(
         self, epochs: Mapping[int, int], stored: Iterable[StoredTransaction], now_ms: int
     ) -> Effects:
-        """Own these partitions from now on, and go on with their open transactions.
-
-        Args:
-            epochs: the new epoch of each partition.
-            stored: the open transactions, as the log has them.
-            now_ms: the time.
-        """
+        """Own these partitions under their new epochs, and resume their open transactions."""
         effects = self._start_call(now_ms)
         self._open.epochs.update(epochs)
         count = self._recovery.take_over(stored)
@@ -338,30 +323,23 @@ class Coordinator:
 
     @property
     def epochs(self) -> Mapping[int, int]:
-        """The epoch of each partition that the shard owns."""
         return self._open.epochs
 
     @property
     def open_count(self) -> int:
-        """How many transactions have not ended.
-
-        One that is kept until a ledger agrees with an operator has ended.
-        """
+        """Transactions that have not ended; one that is kept only for a resolved step has ended."""
         return sum(not txn.ended for txn in self._open.by_id.values())
 
     @property
     def counts(self) -> Counts:
-        """How many transactions were decided and ended since this process began, and how fast."""
         return self._protocol.counts
 
     @property
     def flow_control(self) -> FlowControl:
-        """What is under way to each service."""
         return self._protocol.flow_control
 
     @property
     def breakers(self) -> dict[str, BreakerReport]:
-        """The state of the circuit breaker of each service that was sent something."""
         return {
             name: report._replace(since_ms=report.since_ms and report.since_ms + self.clock_step_ms)
             for name, report in self._protocol.flow_control.breakers().items()
@@ -369,7 +347,6 @@ class Coordinator:
 
     @property
     def pauses(self) -> Pauses:
-        """What operators have paused, as far as this shard knows."""
         return self._paused.pauses
 
     @property
@@ -419,7 +396,7 @@ class Coordinator:
     def _admit(self, caller: ReplyTo, request: SubmitRequest) -> Transaction | OutcomeMessage:
         """A new transaction, or why there is none.
 
-        The input is decoded last, so that a refusal for lack of room costs little.
+        The input is decoded last, so that a refusal for lack of capacity costs little.
         """
         if (problem := admission.check_key(request.key)) is not None:
             return rejection(caller, ErrorCode.INVALID_KEY, problem)
@@ -449,10 +426,7 @@ class Coordinator:
         return txn
 
     def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
-        """Why nothing of this saga begins now, however much room there is.
-
-        The reasons are a database that is away, a drain, a service that is down, and a pause.
-        """
+        """Why this saga cannot begin now, regardless of room: database, drain, breaker or pause."""
         if self.log_waits_for:
             return database_away(caller.number, self.log_waits_for)
         if self._call.now_ms < self.drain_until_ms:

@@ -65,14 +65,7 @@ OTHER = "OTHER"
 
 
 class Histogram:
-    """Counts values by bucket.
-
-    A bucket has the values up to its bound that are above the bound before; the last one has no
-    bound.
-
-    Args:
-        bounds: in ascending order.
-    """
+    """Counts values by bucket; a bound is inclusive, and the last bucket has none."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -82,12 +75,10 @@ class Histogram:
         self.sum: float = 0
 
     def observe(self, value: float) -> None:
-        """Count one value."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.sum += value
 
     def add(self, other: Histogram) -> None:
-        """Add the counts of another histogram with the same bounds."""
         assert self.bounds == other.bounds
         self.counts = [a + b for a, b in zip(self.counts, other.counts, strict=True)]
         self.sum += other.sum

@@ -22,18 +22,14 @@ DATABASE_RETRY_MS = 1_000
 
 @dataclass(slots=True)
 class Effects:
-    """What one call of the core asks of its shell.
+    """What one call of the core asks its shell to do.
 
     Attributes:
-        records: to append to the log, in this order; each result goes to `Coordinator.appended`.
-        commands: to send, by service; they may be lost, duplicated and reordered.
-        outcomes: to report to these callers; already durable.
-        lookups: to load from the log.
-        log_events: to write to the event log.
-        fenced: partitions whose epoch a participant or the log called stale: ask the log who owns
-            them.
-        withdrawn: (service, transaction, step) of commands not to send any more, if they have not
-            left yet.
+        records: to append in this order; each result goes to `Coordinator.appended`.
+        commands: by service; they may be lost, duplicated and reordered.
+        outcomes: already durable.
+        fenced: partitions whose epoch was refused as stale: ask the log who owns them.
+        withdrawn: (service, transaction, step) of commands to drop if they have not left yet.
     """
 
     records: list[Record] = field(default_factory=list)

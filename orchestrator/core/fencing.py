@@ -26,17 +26,11 @@ class Ownership(Enum):
 def ownership_of(
     owner: tuple[int, int, str], *, shard: int, incarnation: str, epoch: int
 ) -> Ownership:
-    """Compare a shard's claim to a partition with the owner that the log has stored.
+    """Compare a shard's claim to a partition with the log's (shard, epoch, incarnation).
 
-    The epoch counts as well as the incarnation. A request to take the partition may arrive late or
+    The epoch matters as well as the incarnation. A request to take the partition may arrive late or
     twice, from this process or from its dead predecessor, and each one that changes the owner
     raises the epoch. So the log can name this very incarnation under a higher epoch.
-
-    Args:
-        owner: shard, epoch and incarnation, as the log has them.
-        shard: the shard that asks.
-        incarnation: its incarnation.
-        epoch: the epoch under which it holds the partition.
     """
     owning_shard, owning_epoch, owning_incarnation = owner
     # After a failover of the database nobody owns it, and this shard's successor has to take it
@@ -59,14 +53,7 @@ class UnknownTransactions:
         self._first_ms: dict[tuple[str, str], int] = {}
 
     def still_unknown(self, inquiry: Inquiry, now_ms: int) -> bool:
-        """Whether the same inquiry came `ALARM_AFTER_MS` ago or earlier.
-
-        The newest `UNKNOWN_MAX` inquiries are remembered.
-
-        Args:
-            inquiry: about a row whose transaction the log does not know.
-            now_ms: the shard's time.
-        """
+        """Whether the same inquiry came at least `ALARM_AFTER_MS` ago."""
         key = (inquiry.transaction, inquiry.step)
         first_ms = self._first_ms.get(key)
         if first_ms is not None:

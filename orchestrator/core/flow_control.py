@@ -29,13 +29,7 @@ _SENT = Phase.SENT
 
 @dataclass(frozen=True, slots=True)
 class FlowControlPolicy:
-    """How much may be sent to a service that does not answer well.
-
-    Args:
-        repeats_per_s: repeats to one service that are always allowed.
-        repeats_percent: repeats allowed in addition, as a percentage of the first attempts.
-        breaker: when nothing new is sent to a service.
-    """
+    """Limits for a service that answers badly; `Settings` describes them."""
 
     repeats_per_s: int = BUDGET_PER_S
     repeats_percent: int = BUDGET_PERCENT
@@ -53,14 +47,9 @@ class Overload(NamedTuple):
 
 
 class BreakerReport(NamedTuple):
-    """The state of a service's circuit breaker, for operators.
+    """A circuit breaker as operators see it; the last three fields are empty while it is closed.
 
-    Attributes:
-        state: a `BreakerState`.
-        since_ms: when it opened or closed last, Unix time in ms; 0 if it never did.
-        cause: why it is open; empty while it is closed.
-        last_error: of the service; empty while it is closed.
-        retry_after_ms: when a refused caller should try again; 0 while it is closed.
+    `since_ms` is when it last opened or closed, in Unix ms, and 0 if it never did.
     """
 
     state: str
@@ -71,30 +60,25 @@ class BreakerReport(NamedTuple):
 
 
 class FlowControl:
-    """Limits for each service, so that one that is slow or down does not take the others along.
+    """Limits for each service, so that a slow or failed one does not affect the others.
 
-    A service has four: a *bulkhead*, which refuses transactions that need a service for which too
-    many steps wait; a timeout that follows its answer times, since repeating a message to a slow
-    service makes it slower; a retry budget; and a circuit breaker. Steps whose service waits for a
-    call to the outside are counted separately, by operation, and keep out only sagas that need that
-    operation. Steps that wait on `NotYet` are not counted, and have a retry budget of their own.
-
-    Args:
-        policy: the limits.
-        log: writes an event for operators.
+    Each service has a bulkhead, which refuses new transactions while too many steps wait for it; a
+    timeout that follows its response times, because retries make a slow service slower; a retry
+    budget; and a circuit breaker. Steps that wait for an external call are counted separately, by
+    operation, and block only the sagas that need that operation. Steps that wait on `NotYet` are
+    not counted, and have a retry budget of their own.
     """
 
     def __init__(self, policy: FlowControlPolicy, log: Callable[[LogEvent], None]) -> None:
         # Breakers that are open or half open
         self.open_breakers = 0
-        # Steps whose service waits for a call to the outside
+        # Steps whose service waits for an external call
         self.awaiting_outside = 0
         self._policy, self._log = policy, log
         self._services: dict[str, ServiceLoad] = {}
 
     @property
     def services(self) -> Mapping[str, ServiceLoad]:
-        """The load of each service, by name."""
         return self._services
 
     def on_send(self, progress: StepProgress, policy: RetryPolicy, now_ms: int) -> int:
@@ -127,13 +111,13 @@ class FlowControl:
             histogram = answers[progress.step.name] = Histogram()
         took_ms = now_ms - progress.first_sent_ms
         histogram.observe(took_ms)
-        # The time of a call to the outside says nothing about the service
+        # The time of an external call says nothing about the service
         if attempt == 1 and not progress.outside_calls:
             load.answer_ms += (took_ms - load.answer_ms) / 8
         elif attempt == progress.attempt:
             (load.poll_budget if progress.waits else load.budget).answered()
         if load.breaker.has_failures:
-            self._tell_breaker(load, progress, now_ms)
+            self._report_to_breaker(load, progress, now_ms)
         if progress.awaits_service:
             progress.awaits_service = False
             load.waiting -= 1
@@ -141,7 +125,7 @@ class FlowControl:
             self._stop_waiting_outside(load, progress)
 
     def on_working(self, progress: StepProgress, now_ms: int) -> None:
-        """The service reports that it works on the step, perhaps with a call to the outside."""
+        """The service reports that it works on the step, perhaps with an external call."""
         load = self._load_of(progress)
         load.breaker.on_sign_of_life(now_ms)
         if progress.outside_calls:
@@ -150,15 +134,9 @@ class FlowControl:
     def on_transient(
         self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
     ) -> None:
-        """The attempt failed and is repeated; the service itself is there.
-
-        Args:
-            progress: the step.
-            now_ms: the time.
-            outside_call: whether a call to the outside failed: the step goes on waiting for one.
-        """
+        """The attempt failed, but the service is up. A failed external call is still awaited."""
         load = self._load_of(progress)
-        self._tell_breaker(load, progress, now_ms)
+        self._report_to_breaker(load, progress, now_ms)
         if progress.waits:
             self.stop_waiting(progress)
         elif outside_call:
@@ -167,7 +145,6 @@ class FlowControl:
     def on_not_serving(
         self, transaction: str, progress: StepProgress, error: str, now_ms: int
     ) -> None:
-        """The service answered that it cannot serve at all at present."""
         load = self._load_of(progress)
         if _is_new_work(progress):
             load.breaker.on_not_serving(transaction, error, now_ms)
@@ -175,19 +152,17 @@ class FlowControl:
             load.breaker.on_sign_of_life(now_ms)
 
     def on_timeout(self, transaction: str, progress: StepProgress, now_ms: int) -> None:
-        """The attempt was not answered in time."""
         self._load_of(progress).breaker.on_timeout(transaction, now_ms)
 
     def stop_waiting(self, progress: StepProgress) -> None:
-        """Do not count the step among those that wait any more."""
         if progress.awaits_service:
             progress.awaits_service = False
             self._load_of(progress).waiting -= 1
         elif progress.awaits_outside:
             self._stop_waiting_outside(self._load_of(progress), progress)
 
-    def may_repeat(self, progress: StepProgress, now_ms: int) -> bool:
-        """Whether the retry budget of the step's service allows a repeat; if so, it is used up."""
+    def may_retry(self, progress: StepProgress, now_ms: int) -> bool:
+        """Whether the retry budget of the step's service allows a retry; if so, it is used up."""
         load = self._load_of(progress)
         return (load.poll_budget if progress.waits else load.budget).take(now_ms)
 
@@ -208,7 +183,6 @@ class FlowControl:
         return ""
 
     def is_down(self, services: Iterable[str]) -> bool:
-        """Whether the breaker of one of these services is open."""
         found = (self._services.get(name) for name in services)
         return any(
             one is not None and one.breaker.state is not BreakerState.CLOSED for one in found
@@ -220,19 +194,12 @@ class FlowControl:
         return self._policy.breaker.probe_ms
 
     def breakers(self) -> dict[str, BreakerReport]:
-        """The state of each service's circuit breaker, by service."""
         return {name: self._report(load.breaker) for name, load in sorted(self._services.items())}
 
     def find_overload(
         self, operations: Iterable[tuple[str, str]], waiting_max: int, outside_max: int
     ) -> Overload | None:
-        """The first of these operations for which too many steps wait; None if there is none.
-
-        Args:
-            operations: those that a saga needs, as (service, operation).
-            waiting_max: how many steps may wait for one service.
-            outside_max: how many steps may wait for calls to the outside of one operation.
-        """
+        """The first of these (service, operation) pairs for which too many steps wait."""
         for name, operation in operations:
             found = self._services.get(name)
             if found is None:
@@ -245,7 +212,7 @@ class FlowControl:
             ):
                 return Overload(
                     name,
-                    f"{count} transactions wait for calls to the outside that {operation!r} of "
+                    f"{count} transactions wait for external calls that {operation!r} of "
                     f"{name} has made",
                 )
         return None
@@ -272,7 +239,7 @@ class FlowControl:
         return found
 
     def _wait_outside(self, load: ServiceLoad, progress: StepProgress) -> None:
-        """Count the step among those that wait for a call to the outside, not for the service."""
+        """Count the step among those that wait for an external call, not for the service."""
         if progress.awaits_service:
             progress.awaits_service, progress.awaits_outside = False, True
             load.waiting -= 1
@@ -284,14 +251,13 @@ class FlowControl:
         load.awaiting_outside[progress.step.operation] -= 1
         self.awaiting_outside -= 1
 
-    def _tell_breaker(self, load: ServiceLoad, progress: StepProgress, now_ms: int) -> None:
+    def _report_to_breaker(self, load: ServiceLoad, progress: StepProgress, now_ms: int) -> None:
         if _is_new_work(progress):
             load.breaker.on_good_answer(now_ms)
         else:
             load.breaker.on_sign_of_life(now_ms)
 
     def _on_change(self, service: str, breaker: Breaker, why: str) -> None:
-        """A breaker has opened or closed."""
         opened = breaker.state is not BreakerState.CLOSED
         self.open_breakers += 1 if opened else -1
         event, level = ("breaker_opened", "WARNING") if opened else ("breaker_closed", "INFO")
@@ -326,7 +292,7 @@ class ServiceLoad:
         self.finished: dict[str, Histogram] = {}
         # Steps that wait for the service itself
         self.waiting = 0
-        # Steps whose service waits for a call to the outside, by operation
+        # Steps whose service waits for an external call, by operation
         self.awaiting_outside: Counter[str] = Counter()
         # Moving average of the time to answer a first attempt
         self.answer_ms = 0.0

@@ -35,12 +35,10 @@ def fingerprint_of(saga: str, payload: bytes) -> bytes:
 
 
 def make_id(began_ms: int, partition: int, epoch: int, counter: int) -> str:
-    """Compose an id; `began_ms` is Unix time in milliseconds."""
     return f"{began_ms:012x}{partition:02x}{epoch:08x}{counter:010x}"
 
 
 def is_id(text: str) -> bool:
-    """Whether the text has the form of a transaction id."""
     return _ID.fullmatch(text) is not None
 
 
@@ -50,7 +48,6 @@ def began_ms_of(transaction: str) -> int:
 
 
 def partition_of(transaction: str) -> int:
-    """The partition of the id."""
     return int(transaction[12:14], 16)
 
 

@@ -21,8 +21,6 @@ class Wire(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Kind(IntEnum):
-    """The four commands that a shard sends to a participant."""
-
     PREPARE = 0
     COMMIT = 1
     ROLLBACK = 2
@@ -64,7 +62,7 @@ class Command(Wire, frozen=True):
     operation: str
     # Msgpack; empty for commit and rollback, whose request is in the ledger
     request: bytes = b""
-    # The step's place in a trace; empty if nothing is traced
+    # The step's position in a trace; empty if nothing is traced
     traceparent: str = ""
     # Commit and rollback: an operator says that it was done by hand
     resolved: bool = False
@@ -73,8 +71,6 @@ class Command(Wire, frozen=True):
 
 
 class Reply(Wire, frozen=True):
-    """A participant's answer to one command."""
-
     transaction: str
     step: str
     kind: Kind
@@ -84,7 +80,7 @@ class Reply(Wire, frozen=True):
     message: str = ""
     # The stored vote, msgpack; the answer to a commit carries it too
     result: bytes = b""
-    # WORKING: how many calls to the outside were made for the step so far; ERROR: 1 if such a call
+    # WORKING: how many external calls were made for the step so far; ERROR: 1 if such a call
     # failed
     calls: int = 0
     # NOT_YET: when the command is to be sent again at the earliest
@@ -123,8 +119,6 @@ class Inquiry(Wire, frozen=True):
 
 
 class SubmitRequest(Wire, frozen=True):
-    """A client submits a transaction."""
-
     # Of the client's request; its answer carries the same
     number: int
     key: str
@@ -132,7 +126,7 @@ class SubmitRequest(Wire, frozen=True):
     input: bytes
     # 0: the saga's own deadline
     duration_ms: int
-    # The caller's place in a trace; not part of the fingerprint
+    # The caller's position in a trace; not part of the fingerprint
     traceparent: str = ""
 
 
@@ -153,8 +147,6 @@ class LookupRequest(Wire, frozen=True):
 
 
 class ActKind(IntEnum):
-    """What an operator can do."""
-
     RETRY = 0
     CANCEL = 1
     RESOLVE = 2
@@ -177,8 +169,6 @@ class ActRequest(Wire, frozen=True):
 
 
 class QueryRequest(Wire, frozen=True):
-    """A client asks a service for what its state says."""
-
     number: int
     # Name of the query
     query: str
@@ -187,8 +177,6 @@ class QueryRequest(Wire, frozen=True):
 
 
 class QueryBatch(Wire, frozen=True):
-    """What a client sends to a service in one call."""
-
     schema: int
     queries: list[QueryRequest]
 
@@ -206,8 +194,6 @@ class QueryReply(Wire, frozen=True):
 
 
 class QueryReplyBatch(Wire, frozen=True):
-    """A service's replies to all queries of one call."""
-
     schema: int
     replies: list[QueryReply]
 
@@ -229,8 +215,6 @@ class ClientBatch(Wire, frozen=True):
 
 
 class OutcomeStatus(IntEnum):
-    """What became of a client's request."""
-
     COMMITTED = 0
     ABORTED = 1
     # Definite: nothing was begun for this request

@@ -12,8 +12,6 @@ RECORD_SCHEMA = 1
 
 
 class Decision(IntEnum):
-    """The decision of a transaction; there is one."""
-
     COMMIT = 0
     ABORT = 1
 
@@ -44,7 +42,7 @@ class Begun(Wire, frozen=True, tag="begun"):
     deadline_ms: int
     duration_ms: int
     business_key: str = ""
-    # The submitter's place in a trace, also for a shard that recovers the transaction
+    # The submitter's position in a trace, also for a shard that recovers the transaction
     traceparent: str = ""
 
 
@@ -72,7 +70,7 @@ class Ended(Wire, frozen=True, tag="ended"):
 
 
 class Parked(Wire, frozen=True, tag="parked"):
-    """A step needs an operator and is repeated slowly. An empty code ends that.
+    """A step needs an operator and is retried slowly. An empty code ends that.
 
     With `is_wait`, the step needs no operator: its service has answered `NotYet` since `at_ms`, for
     the reason in `message`, and an empty message ends that. The code of a wait is empty, so
@@ -152,8 +150,6 @@ class StoredTransaction(Wire, frozen=True):
 
 
 class AppendStatus(IntEnum):
-    """The log's answer to one record."""
-
     # The record is durable now, or was before. The answer to a Decided has the stored decision,
     # which may be another one
     STORED = 0
@@ -172,16 +168,12 @@ class AppendStatus(IntEnum):
 
 
 class AppendResult(Wire, frozen=True):
-    """The log's answer to one record, with what it has stored."""
-
     status: AppendStatus
     decided: Decided | None = None
     stored: StoredTransaction | None = None
 
 
 class EpochRecord(Wire, frozen=True):
-    """A record with the sender's epoch of its partition."""
-
     epoch: int
     record: Record
 
@@ -201,8 +193,6 @@ class AppendRequest(Wire, frozen=True):
 
 
 class Pause(Wire, frozen=True):
-    """A saga or a service that an operator has paused."""
-
     # Empty if a service is paused, as `service` is if a saga is
     saga: str
     service: str
@@ -254,8 +244,6 @@ class TakeRequest(Wire, frozen=True):
 
 
 class TakeReply(Wire, frozen=True):
-    """The answer to a `TakeRequest`."""
-
     schema: int
     # In the order of the requested partitions. None: the shard belongs to another run than the log,
     # and has taken nothing
@@ -269,7 +257,6 @@ class TakeReply(Wire, frozen=True):
 
 
 def encode(value: Wire) -> bytes:
-    """Msgpack of a message or record."""
     return _ENCODER.encode(value)
 
 

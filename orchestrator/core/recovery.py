@@ -1,7 +1,7 @@
 """Transactions that come from the log: open ones after a restart, others when a caller asks.
 
 **Pace.** After a restart a shard may find 100,000 open transactions. Resuming all at once would
-block its event loop, flood the services, and make all repeats due at the same time. So `Recovery`
+block its event loop, flood the services, and make all retries due at the same time. So `Recovery`
 restores all of them at once, and `RecoveryQueue` gives them out for resumption a batch at a time,
 with a limit on how many are active. One that makes no progress (its service is down) stops counting
 after a while, so that it does not hold up the others.
@@ -63,15 +63,7 @@ ACTIVE_MS = 1_000
 
 
 class Recovery:
-    """Restores stored transactions and resumes them.
-
-    Args:
-        open_transactions: of the shard.
-        protocol: moves them forward.
-        sagas: definitions by (name, version).
-        services: names of the deployed services.
-        quarantine_after: crashes in a row without progress that make a transaction suspect.
-    """
+    """Restores stored transactions and resumes them."""
 
     def __init__(
         self,
@@ -95,11 +87,7 @@ class Recovery:
         self._trial_ends_ms = 0
 
     def take_over(self, transactions: Iterable[StoredTransaction]) -> int:
-        """Restore the open transactions of new partitions, to be resumed in turn.
-
-        Returns:
-            How many there are.
-        """
+        """Restore the open transactions of new partitions, to be resumed in turn; count them."""
         restored = [self._restore(stored) for stored in transactions]
         self._queue.add(pending for pending in restored if pending.may_resume)
         self._resume_next()
@@ -336,7 +324,7 @@ class Recovery:
         return self._trial is not None and self._trial.txn is txn
 
     def _mark(self, txn: Transaction, code: ErrorCode, message: str) -> None:
-        """Park the whole transaction, in the log and for operators."""
+        """Park the whole transaction."""
         self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, self._call.wall_ms))
         self._call.log(LogEvent("parked", "ERROR", txn.id, code=code, message=message))
 
@@ -413,16 +401,10 @@ class RecoveryQueue:
         self._next_ms = 0
 
     def add(self, pending: Iterable[PendingRecovery]) -> None:
-        """Add restored transactions."""
         self._waiting = deque(sorted([*self._waiting, *pending], key=_order))
 
     def take(self, now_ms: int, is_open: Callable[[Transaction], bool]) -> list[PendingRecovery]:
-        """Remove and return the transactions to resume now.
-
-        Args:
-            now_ms: the time.
-            is_open: whether a transaction has neither ended nor moved to another shard.
-        """
+        """Remove and return the transactions to resume now, skipping those no longer open."""
         if not self._waiting or now_ms < self._next_ms:
             return []
         self._next_ms = now_ms + INTERVAL_MS

@@ -1,4 +1,4 @@
-"""When a step is tried again, and how many repeats a service may get.
+"""When a step is tried again, and how many retries a service may get.
 
 The policies compute a delay; the caller waits.
 """
@@ -14,13 +14,13 @@ BUDGET_PER_S = 100
 BUDGET_PERCENT = 10
 BUDGET_PER_ANSWER_MILLI = 2_000
 # When a command that the service works on is sent again, or after the time of an attempt if that is
-# longer: the service then makes another call to the outside
+# longer: the service then makes another external call
 CALL_AGAIN_MS = 10_000
-# When a service gives up a call to the outside
+# When a service gives up an external call
 CALL_MS_MAX = 60_000
 # The longest pause that a "not yet" may ask for
 RETRY_AFTER_MS_MAX = 3_600_000
-# How many calls to the outside may be under way for one step
+# How many external calls may be under way for one step
 CALLS_MAX = 2
 
 
@@ -29,7 +29,7 @@ class RetryPolicy:
     """How one step is retried: exponential backoff with a cap and full jitter.
 
     Args:
-        attempt_timeout_ms: when an attempt without an answer is repeated.
+        attempt_timeout_ms: when an attempt without an answer is retried.
         backoff_ms: the longest delay after the first transient answer; it doubles with every
             attempt.
         backoff_ms_max: the cap of that.
@@ -74,18 +74,14 @@ class RetryPolicy:
 
 
 class RetryBudget:
-    """How many messages to one service may be repeats: a bucket of tokens; each repeat takes one.
+    """A token bucket that limits the retries to one service.
 
-    Without it, a service that does not answer would get everything that is open again every second,
-    and become slower. Tokens come with first attempts and with time. Two come with every repeat
-    that gets its final answer, so that the backlog is sent quickly once the service is back.
+    Without it, a service that does not answer would get every open step again each second, and
+    become even slower. `per_s` tokens come with each second, and `percent` with each hundred first
+    attempts. Two come with every retry that gets its final answer, so the backlog drains quickly
+    once the service is back.
 
-    Args:
-        per_s: tokens a second, whatever else happens.
-        percent: tokens for a hundred first attempts.
-
-    Source: Google SRE Book, "Handling Overload" (per-client retry budget); AWS SDK "standard" retry
-        mode (token bucket).
+    Sources: Google SRE Book, "Handling Overload"; the "standard" retry mode of the AWS SDKs.
     """
 
     __slots__ = ("_millitokens", "_per_first", "_per_s", "_refilled_ms", "firsts")
@@ -98,11 +94,11 @@ class RetryBudget:
         self.firsts = 0
 
     def answered(self) -> None:
-        """A repeat got its final answer: repeating helps."""
+        """A retry got its final answer, so retrying helps."""
         self._add(BUDGET_PER_ANSWER_MILLI)
 
     def take(self, now_ms: int) -> bool:
-        """Take the token for a repeat; false if there is none."""
+        """Take the token for a retry; false if there is none."""
         self._add(max(0, now_ms - self._refilled_ms) * self._per_s + self.firsts * self._per_first)
         self.firsts = 0
         self._refilled_ms = max(now_ms, self._refilled_ms)

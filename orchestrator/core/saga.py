@@ -389,7 +389,7 @@ class Saga:
 
 
 def steps_of(outline: str) -> list[Step]:
-    """The steps of a `Saga.outline`: enough to repeat their commits, but not to prepare them."""
+    """The steps of a `Saga.outline`: enough to retry their commits, but not to prepare them."""
     return [
         Step(name=name, service=service, request=lambda _: None, compensation="rollback")
         for name, _, service in (item.partition("@") for item in outline.split())

@@ -21,13 +21,7 @@ TEXT_MAX = 256
 
 
 class TraceParent(NamedTuple):
-    """A place in a trace.
-
-    Attributes:
-        trace_id: 32 lower-case hexadecimal digits, not all zero.
-        parent_id: id of the parent span, 16 digits; all zero = the transaction is the root.
-        flags: those that this version of the format defines.
-    """
+    """A position in a trace; a `parent_id` of zeros makes the transaction the root."""
 
     trace_id: str
     parent_id: str
@@ -35,19 +29,16 @@ class TraceParent(NamedTuple):
 
     @property
     def sampled(self) -> bool:
-        """Whether spans are recorded."""
         return bool(self.flags & _SAMPLED)
 
     @property
     def is_root(self) -> bool:
-        """Whether the transaction's span has no parent."""
         return not int(self.parent_id, 16)
 
     def __str__(self) -> str:
         return f"{_FIRST_VERSION}-{self.trace_id}-{self.parent_id}-{self.flags:02x}"
 
     def under(self, span_id: str) -> TraceParent:
-        """The same trace with another parent span."""
         return self._replace(parent_id=span_id)
 
 

@@ -75,8 +75,6 @@ class Trust(IntEnum):
 
 
 class Phase(IntEnum):
-    """The progress of one step."""
-
     # This process has sent nothing for it
     WAITING = 0
     # Prepare sent, no vote yet
@@ -186,7 +184,7 @@ class Transaction(msgspec.Struct, eq=False):
     def resolve(self, progress: StepProgress) -> None:
         """Count a parked step as acknowledged, since an operator resolved it.
 
-        Its commit or rollback is repeated until its ledger agrees. A step that is performed holds
+        Its commit or rollback is retried until its ledger agrees. A step that is performed holds
         nothing, so it is not sent again.
         """
         progress.resolved = progress.parked = self.may_be_parked = True
@@ -241,8 +239,6 @@ class Transaction(msgspec.Struct, eq=False):
 
 
 class StepProgress(msgspec.Struct, eq=False):
-    """The progress of one step of one transaction."""
-
     step: Step
     # Of the step's service; `FlowControl` sets it at the first message
     load: ServiceLoad | None = None
@@ -252,9 +248,9 @@ class StepProgress(msgspec.Struct, eq=False):
     attempt: int = 0
     # The newest attempt with an answer that was not final
     answered_attempt: int = 0
-    # When the current attempt is repeated
+    # When the current attempt is retried
     due_ms: int = NEVER_MS
-    # Of that message, built once: a repeat carries the same bytes
+    # Of that message, built once: a retry carries the same bytes
     request: bytes = b""
     # The stored vote
     result: bytes | None = None
@@ -267,11 +263,11 @@ class StepProgress(msgspec.Struct, eq=False):
     first_sent_ms: int = 0
     # It counts among the steps that wait for its service: see `FlowControl`
     awaits_service: bool = False
-    # It counts among those whose service waits for a call to the outside
+    # It counts among those whose service waits for an external call
     awaits_outside: bool = False
     # The service reported that it works on this attempt
     working: bool = False
-    # Calls to the outside that the service has made for it since its last answer
+    # External calls that the service has made for it since its last answer
     outside_calls: int = 0
     # Tries before those calls
     earlier_tries: int = 0
@@ -282,7 +278,7 @@ class StepProgress(msgspec.Struct, eq=False):
 
     @property
     def tries(self) -> int:
-        """How often the step was tried; a repeat during a call to the outside does not count."""
+        """How often the step was tried; a retry during an external call does not count."""
         return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
 
 
@@ -318,11 +314,9 @@ class OpenTransactions:
         return len(self.by_id) - len(self._idle) + len(self._idle) // PARKED_PER_SLOT
 
     def add(self, txn: Transaction) -> None:
-        """Add a transaction."""
         self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
 
     def forget(self, txn: Transaction) -> None:
-        """Remove a transaction, if it is there."""
         self.by_id.pop(txn.id, None)
         if txn.id in self._idle:
             self.update_slot(txn)
@@ -362,7 +356,6 @@ class OpenTransactions:
 
 
 def durable_event(decision: Decision) -> Event:
-    """The event that a durable decision is."""
     return _EVENTS[decision]
 
 

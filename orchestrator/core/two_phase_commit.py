@@ -101,7 +101,6 @@ class TwoPhaseCommit:
         self.arm(txn, txn.deadline_ms)
 
     def on_reply(self, txn: Transaction, reply: Reply) -> None:
-        """A participant has answered a command."""
         progress = txn.steps.get(reply.step)
         if progress is None:
             self._log(
@@ -129,11 +128,7 @@ class TwoPhaseCommit:
     ) -> None:
         """Propose ABORT, unless there is a decision or one is on its way to the log.
 
-        Args:
-            txn: the transaction.
-            code: why it is aborted.
-            message: the same for people.
-            progress: the step that caused it, if one did.
+        `progress` is the step that caused the abort, if one did.
         """
         if txn.deciding is not None or txn.decided is not None:
             return
@@ -221,12 +216,8 @@ class TwoPhaseCommit:
     def perform_ready(self, txn: Transaction, acknowledged: Step | None = None) -> None:
         """Send Perform to the steps after the commit whose inputs are known.
 
-        A step is parked if it reads the result of a step that an operator resolved: that result
-        stays unknown.
-
-        Args:
-            txn: the transaction.
-            acknowledged: the step whose acknowledgement is all that has changed, if that is known.
+        A step is parked if it reads the result of a step that an operator resolved, because that
+        result stays unknown. Pass `acknowledged` if only that step has changed.
         """
         assert txn.saga is not None
         if not txn.performs_waiting:
@@ -266,7 +257,7 @@ class TwoPhaseCommit:
             self.counts.end(
                 txn.begun.saga, txn.decided.code, self._call.wall_ms - txn.decided.at_ms
             )
-        # Resolved steps are repeated until their ledgers agree
+        # Resolved steps are retried until their ledgers agree
         if txn.unsettled:
             self._open.update_slot(txn)
             return
@@ -281,7 +272,7 @@ class TwoPhaseCommit:
         self._open.forget(txn)
 
     def on_due(self, txn: Transaction) -> None:
-        """A timer of the transaction is due: its deadline, or attempts to repeat."""
+        """A timer of the transaction is due: its deadline, or attempts to retry."""
         if (
             txn.state is State.PREPARING
             and txn.deciding is None
@@ -301,11 +292,7 @@ class TwoPhaseCommit:
     ) -> None:
         """Send a step's message again, or for the first time if it was held back.
 
-        Args:
-            txn: the transaction.
-            progress: the step.
-            by_operator: it is not due, but an operator asks for it: the attempt before counts as
-                neither unanswered nor the last one.
+        If an operator asks for it, the previous attempt counts as neither unanswered nor the last.
         """
         if self.paused and self._blocked_by_pause(txn, progress, pending_kind(txn, progress)):
             return
@@ -318,7 +305,7 @@ class TwoPhaseCommit:
             ):
                 self._abort_unavailable(txn, progress)
             elif not self._postponed(txn, progress):
-                self._repeat(txn, progress, unanswered=unanswered)
+                self._resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.FINISHING:
             if (
                 not by_operator
@@ -332,7 +319,7 @@ class TwoPhaseCommit:
                     progress.error_message or f"no answer after {progress.attempt} attempts",
                 )
             if not self._postponed(txn, progress):
-                self._repeat(txn, progress, unanswered=unanswered)
+                self._resend(txn, progress, unanswered=unanswered)
         else:
             # A prepare that was held back, or a perform whose request could not be built
             progress.due_ms = NEVER_MS
@@ -461,7 +448,7 @@ class TwoPhaseCommit:
 
     def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is Status.VIOLATION:
-            # Repeating it would not help
+            # Retrying it would not help
             progress.due_ms = NEVER_MS
             self.flow_control.on_transient(progress, self._call.now_ms)
             self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
@@ -492,7 +479,7 @@ class TwoPhaseCommit:
         self.arm(txn, progress.due_ms)
 
     def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        """Mark a step as one that needs an operator; its message is repeated slowly."""
+        """Mark a step as one that needs an operator; its message is retried slowly."""
         if progress.parked or txn.ended:
             return
         progress.parked = txn.may_be_parked = True
@@ -542,7 +529,7 @@ class TwoPhaseCommit:
         self.flow_control.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def _on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """The service works on the step: repeat the message only if a call to the outside hangs."""
+        """The service works on the step: repeat the message only if an external call hangs."""
         progress.answered_attempt, progress.working = progress.attempt, True
         progress.outside_calls = reply.calls
         self.flow_control.on_working(progress, self._call.now_ms)
@@ -644,7 +631,7 @@ class TwoPhaseCommit:
         if not self.flow_control.open_breakers or not self._blocked_by_breaker(txn, progress):
             self._send(txn, progress)
 
-    def _repeat(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
+    def _resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
         if unanswered:
             self._log_step(txn, "attempt_timeout", "DEBUG", progress, None)
         self._send(txn, progress)
@@ -668,8 +655,7 @@ class TwoPhaseCommit:
                 txn.epoch,
                 step.operation,
                 progress.request,
-                "",
-                progress.resolved,
+                resolved=progress.resolved,
             )
         )
 
@@ -703,10 +689,10 @@ class TwoPhaseCommit:
         return True
 
     def _postponed(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Whether to repeat a message later, because of the breaker or the retry budget."""
+        """Whether to retry a message later, because of the breaker or the retry budget."""
         if self.flow_control.open_breakers and self._blocked_by_breaker(txn, progress):
             return True
-        if not progress.attempt or self.flow_control.may_repeat(progress, self._call.now_ms):
+        if not progress.attempt or self.flow_control.may_retry(progress, self._call.now_ms):
             return False
         policy = (
             progress.step.prepare_retry

@@ -371,11 +371,11 @@ def test_flow_control_counts_each_step_once_and_measures_first_attempts() -> Non
 def test_only_an_answer_to_the_latest_repeat_allows_more_repeats() -> None:
     def left(attempt: int) -> int:
         flow_control, progress = FlowControl(FLOW_CONTROL, [].append), StepProgress(step("a"))
-        while flow_control.may_repeat(progress, 0):
+        while flow_control.may_retry(progress, 0):
             pass
         progress.attempt = 3
         flow_control.on_answer(progress, attempt, 0)
-        return sum(flow_control.may_repeat(progress, 0) for _ in range(9))
+        return sum(flow_control.may_retry(progress, 0) for _ in range(9))
 
     assert [left(attempt) for attempt in (1, 2, 3)] == [0, 0, 2]
 

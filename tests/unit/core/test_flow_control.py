@@ -96,12 +96,12 @@ def test_every_first_attempt_that_leaves_adds_its_share() -> None:
         FlowControlPolicy(repeats_per_s=1, repeats_percent=100), lambda _: None
     )
     steps = [StepProgress(step("a")) for _ in range(10)]
-    while flow_control.may_repeat(steps[0], 1):
+    while flow_control.may_retry(steps[0], 1):
         pass
     for progress in steps:
         progress.attempt = 1
         flow_control.on_send(progress, PREPARE_RETRY, 1)
-    assert [flow_control.may_repeat(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
+    assert [flow_control.may_retry(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
 
 
 def test_postponed_repeats_are_spread_over_time() -> None:

@@ -165,7 +165,7 @@ def test_slow_calls_keep_out_only_sagas_that_make_them() -> None:
     )
     assert (
         refused.message
-        == f"{OUTSIDE_MAX} transactions wait for calls to the outside that 'call' of bank has made"
+        == f"{OUTSIDE_MAX} transactions wait for external calls that 'call' of bank has made"
     )
     assert set(shard.core.full_ms) == {"call", "twice"}
     # At the same service, without a slow call
