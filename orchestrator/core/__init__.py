@@ -8,7 +8,7 @@
 - `messages` and `records`: what is sent to services and clients, and what the log stores.
 
 The other files can be read when they are needed: `saga` (definitions), `admission` (refusals before
-a transaction begins), `recovery` (after a restart), `operator_actions`, `flow_control` with `retry`
-and `circuit_breaker` (slow and failing services), `fencing` (several processes that claim one
-partition), `ids`, `timers`, `counters`, `trace_context` and `settings`.
+a transaction begins), `recovery` (after a restart), `waiting`, `operator_actions`, `flow_control`
+with `retry` and `circuit_breaker` (slow and failing services), `fencing` (several processes that
+claim one partition), `ids`, `counters`, `trace_context` and `settings`.
 """

@@ -64,8 +64,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.core.timers import Timers
-from raytx.orchestrator.core.transaction import OpenTransactions, Stage, Transaction
+from raytx.orchestrator.core.transaction import OpenTransactions, Stage, Timers, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 

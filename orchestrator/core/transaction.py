@@ -1,12 +1,13 @@
 """The state of the open transactions in a shard's memory, and what follows from it.
 
 `TRANSITIONS` is the state machine of a transaction, `StepProgress` has the progress of one step,
-and `OpenTransactions` finds a transaction by id or key. The functions answer questions of the
-protocol: which message a step gets next, whether it can be prepared, what its request is.
+`OpenTransactions` finds a transaction by id or key, and `Timers` by its due time. The functions say
+which message a step gets next, whether it can be prepared, and what its request is.
 """
 
 from __future__ import annotations
 
+import heapq
 from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.flow_control import ServiceLoad
 
 NEVER_MS = 1 << 62
+# Timers are kept in buckets of this length, so that setting one costs a dictionary write
+BUCKET_MS = 20
 # So many parked or waiting transactions count as one open transaction at admission
 PARKED_PER_SLOT = 8
 
@@ -353,6 +356,39 @@ class OpenTransactions:
     def holds(self, transaction: str) -> bool:
         """Whether the shard owns the partition of this transaction id."""
         return partition_of(transaction) in self.epochs
+
+
+class Timers:
+    """Which transaction is due when.
+
+    A timer is never removed before it is due. A transaction may have a few, and the caller of `due`
+    skips those that do not apply any more.
+    """
+
+    def __init__(self) -> None:
+        self._buckets: dict[int, list[str]] = {}
+        self._order: list[int] = []
+
+    def arm(self, transaction: str, due_ms: int) -> None:
+        """Set a timer, due at the first bucket boundary at or after `due_ms`."""
+        number = -(-due_ms // BUCKET_MS)
+        bucket = self._buckets.get(number)
+        if bucket is None:
+            bucket = self._buckets[number] = []
+            heapq.heappush(self._order, number)
+        bucket.append(transaction)
+
+    def due(self, now_ms: int) -> list[str]:
+        """Remove and return the transactions that are due, the earliest first."""
+        found: list[str] = []
+        while self._order and self._order[0] * BUCKET_MS <= now_ms:
+            found.extend(self._buckets.pop(heapq.heappop(self._order)))
+        return found
+
+    @property
+    def next_ms(self) -> int | None:
+        """When to call `due` next; None if there is no timer."""
+        return self._order[0] * BUCKET_MS if self._order else None
 
 
 def durable_event(decision: Decision) -> Event:

@@ -16,7 +16,6 @@ from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, RollbackOrder, Step
-from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
     Event,
@@ -24,6 +23,7 @@ from raytx.orchestrator.core.transaction import (
     Phase,
     Stage,
     StepProgress,
+    Timers,
     Transaction,
     Trust,
     build_request,

@@ -35,12 +35,13 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.retry import RetryBudget, RetryPolicy
 from raytx.orchestrator.core.saga import Saga, encode_plain
-from raytx.orchestrator.core.timers import BUCKET_MS, Timers
 from raytx.orchestrator.core.transaction import (
+    BUCKET_MS,
     TRANSITIONS,
     Event,
     OpenTransactions,
     StepProgress,
+    Timers,
     Transaction,
 )
 from raytx.orchestrator.errors import ErrorCode
