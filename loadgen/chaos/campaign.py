@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -11,8 +12,10 @@ import sys
 import tempfile
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
@@ -22,18 +25,84 @@ from raytx.loadgen.chaos.disk_faults import small_disk
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import InjectedFault
 from raytx.loadgen.chaos.load_process import LoadOptions, LoadProcess
-from raytx.loadgen.chaos.options import CampaignOptions
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, CampaignResult
 from raytx.loadgen.checker.check import check
 from raytx.loadgen.checker.thresholds import Limits
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.core.settings import Settings, Transport
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
+
+# Time for one round
+ROUND_S = 30.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CampaignOptions(ABC):
+    """Options that all chaos runs have.
+
+    Attributes:
+        app: import path of the app.
+        seed: of the faults, the orders and simulated failures.
+        data: data directory, which is kept with the histories next to it; None: a temporary one.
+        disk_mb: size of a tmpfs for the data directory, instead of `data`; needed for full disks.
+        shards: number of orchestrators.
+        concurrency: orders in flight.
+        lines: lines per order.
+        transport: how the deployment's processes call each other.
+    """
+
+    app: str
+    seed: int = 1
+    data: Path | None = None
+    disk_mb: int | None = None
+    shards: int = 2
+    concurrency: int = 128
+    lines: str | None = "1-3"
+    transport: Transport = Transport.DIRECT
+
+    @property
+    @abstractmethod
+    def seconds(self) -> float:
+        """For about how long orders are placed."""
+
+    @abstractmethod
+    def flags(self) -> dict[str, object]:
+        """Return the flags of this kind of run, with their values; None leaves one out."""
+
+    def replay(self) -> str:
+        """Return the command that repeats the run in a temporary directory."""
+        flags = self.flags() | {
+            "--seed": self.seed,
+            "--app": self.app,
+            "--shards": self.shards,
+            "--concurrency": self.concurrency,
+            "--lines": self.lines or None,
+            "--disk-mb": self.disk_mb,
+            "--transport": None if self.transport is Transport.DIRECT else self.transport,
+        }
+        words = ["raytx", "chaos"]
+        for flag, value in flags.items():
+            if value is not None:
+                words += [flag, str(value)]
+        return shlex.join(words)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundOptions(CampaignOptions):
+    """Options of a run that injects one fault in each of its `rounds`."""
+
+    rounds: int
+
+    @property
+    def seconds(self) -> float:
+        """For about how long orders are placed."""
+        return self.rounds * ROUND_S
+
 
 # More than can be placed, so that the feed does not end
 ORDERS_PER_S = 3_000

@@ -9,14 +9,14 @@ from typing import TypedDict, Unpack
 
 from rich.console import Console
 
+from raytx.loadgen.chaos.campaign import ROUND_S
 from raytx.loadgen.chaos.failovers import FailoverOptions, run_failovers
 from raytx.loadgen.chaos.fault_plan import PLANNED, parse_kinds
 from raytx.loadgen.chaos.killed_nodes import NodeOptions, run_nodes
 from raytx.loadgen.chaos.lost_nodes import ZombieOptions, run_zombies
 from raytx.loadgen.chaos.network_partitions import PartitionOptions, run_partitions
-from raytx.loadgen.chaos.options import ROUND_S
+from raytx.loadgen.chaos.planned_faults import ChaosOptions, run_chaos
 from raytx.loadgen.chaos.report import ChaosReport
-from raytx.loadgen.chaos.run import ChaosOptions, run_chaos
 from raytx.orchestrator.core.settings import Transport
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 

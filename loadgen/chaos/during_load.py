@@ -31,9 +31,8 @@ from raytx.loadgen.chaos.fault_plan import (
 )
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import OUTCOME_S_MAX, FaultInjector, InjectedFault
-from raytx.loadgen.chaos.live_view import ChaosView
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
-from raytx.loadgen.chaos.report import spread
+from raytx.loadgen.chaos.report import ChaosView, spread
 from raytx.loadgen.clients.arrivals import SECONDS_MAX
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError

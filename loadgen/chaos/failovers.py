@@ -15,13 +15,11 @@ from dataclasses import dataclass
 
 from rich.console import Console
 
-from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directories
+from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, RoundOptions, run_directories
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.inject import InjectedFault, await_recoveries
-from raytx.loadgen.chaos.live_view import ChaosView
-from raytx.loadgen.chaos.options import RoundOptions
-from raytx.loadgen.chaos.report import CampaignResult, ChaosReport, RequiredFaults
-from raytx.loadgen.chaos.run import announce, settings_of
+from raytx.loadgen.chaos.planned_faults import announce, settings_of
+from raytx.loadgen.chaos.report import CampaignResult, ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.lost_outcomes import Comparison, Failover, settle_losses
 from raytx.loadgen.checker.thresholds import Limits
 from raytx.loadgen.clients.history import History

@@ -16,15 +16,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directories
+from raytx.loadgen.chaos.campaign import (
+    ROUND_S,
+    Campaign,
+    CliDeployment,
+    RoundOptions,
+    run_directories,
+)
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.inject import OUTCOME_S_MAX, InjectedFault
-from raytx.loadgen.chaos.live_view import ChaosView
-from raytx.loadgen.chaos.machine_cluster import MachineCluster
-from raytx.loadgen.chaos.options import ROUND_S, RoundOptions
+from raytx.loadgen.chaos.planned_faults import announce, settings_of
+from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.loadgen.chaos.recovery_times import is_waited_for
-from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
-from raytx.loadgen.chaos.run import announce, settings_of
+from raytx.loadgen.chaos.report import ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.thresholds import Limits
 from raytx.orchestrator.deploy.attachment import POLL_S, attach
 from raytx.orchestrator.storage.engines import place_at

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raytx.loadgen.chaos.workload import OutcomeCounts
+from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.processes import ProcessId, identify
 
@@ -62,6 +62,28 @@ class Progress:
     in_flight: int = 0
     repeated: int = 0
     cancelled: int = 0
+
+
+class OutcomeCounts:
+    """Counts the outcome of each order once, although a restarted driver repeats orders.
+
+    Args:
+        orders: how many there are at most.
+    """
+
+    def __init__(self, orders: int) -> None:
+        self.outcomes: Counter[str] = Counter()
+        self.aborted_by_code: Counter[str] = Counter()
+        self._has_outcome = bytearray(orders)
+
+    def add(self, number: int, answer: str, code: str) -> None:
+        """Count an entry of `EndlessFeed.take_settled`."""
+        if self._has_outcome[number]:
+            return
+        self._has_outcome[number] = Answer[answer] in (Answer.COMMITTED, Answer.ABORTED)
+        self.outcomes[answer] += 1
+        if Answer[answer] is Answer.ABORTED:
+            self.aborted_by_code[code] += 1
 
 
 class LoadProcess:

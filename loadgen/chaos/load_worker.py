@@ -14,8 +14,8 @@ import sys
 import threading
 import time
 import zlib
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,17 +23,115 @@ from typing import Any
 import ray
 
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
-from raytx.loadgen.chaos.workload import EndlessFeed, Probes, make_workload, scarce_seed_inputs
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.history import Call, HistoryWriter
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.workloads.retail import parse_lines
-from raytx.loadgen.workloads.workload import SeedDataFeed
+from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
+from raytx.loadgen.workloads.workload import Answer, SeedDataFeed, Work, Workload
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle
+from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import service_actor
+
+BASKETS = 10_000
+# Reserved orders: each is placed once, right after a kill
+PROBES = 10_000
+# One of so many SKUs is scarce
+SCARCE_ONE_IN = 8
+SCARCE_PART = 200
+
+
+def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> Workload:
+    """Return the orders of a run, with the reserved ones (`PROBES`) at the end.
+
+    Args:
+        run: token in all ids and keys.
+        seed: of the orders' contents.
+        orders: maximum number of orders.
+        lines: lines per order; None: as measured at a real shop.
+    """
+    return Workload(
+        make_baskets(min(orders, BASKETS), seed, lines), orders=orders + PROBES, run=run
+    )
+
+
+def scarce_seed_inputs(workload: Workload) -> list[dict[str, Any]]:
+    """Return the seed data with too little stock of some SKUs, so that orders for them abort."""
+    inputs = workload.seed_inputs()
+    for seed in inputs:
+        for line in seed["stock"]:
+            if zlib.crc32(line["sku"].encode()) % SCARCE_ONE_IN == 0:
+                line["quantity"] = max(1, line["quantity"] // SCARCE_PART)
+    return inputs
+
+
+class EndlessFeed:
+    """Orders in sequence until `draining` is set, or none is left.
+
+    Args:
+        workload: its last `PROBES` orders are not placed.
+        first: number of the first order.
+    """
+
+    def __init__(self, workload: Workload, first: int) -> None:
+        self.next = first
+        self._settled: deque[tuple[int, str, str]] = deque()
+        self.draining = False
+        self._workload, self._end = workload, workload.orders - PROBES
+
+    def take(self) -> Work | None:
+        """See `Feed.take`."""
+        if self.draining or self.next >= self._end:
+            return None
+        self.next += 1
+        return self._workload.work(self.next - 1)
+
+    def again(self, number: int) -> Work:
+        """See `Feed.again`."""
+        return self._workload.work(number)
+
+    def settle(self, number: int, answer: Answer, code: str) -> None:
+        """See `Feed.settle`."""
+        self._settled.append((number, answer.name, code))
+
+    def take_settled(self) -> list[tuple[int, str, str]]:
+        """Return number, answer and code of the orders that were settled since the last call."""
+        return [self._settled.popleft() for _ in range(len(self._settled))]
+
+
+class Probes:
+    """The reserved orders, placed one by one right after a kill.
+
+    The first outcome after the kill then does not depend on when the next order is due.
+
+    Args:
+        workload: its last `PROBES` orders are taken.
+        first: how many the driver's earlier processes have taken.
+        shards: number of shards.
+    """
+
+    def __init__(self, workload: Workload, first: int, shards: int) -> None:
+        self.taken = first
+        self._workload, self._shards = workload, shards
+
+    def take(self, actor: str) -> Work | None:
+        """Return the next order that the actor takes part in; None when all are taken."""
+        for number in self._numbers():
+            work = self._workload.work(number)
+            if (
+                not actor.startswith("shard-")
+                or f"shard-{partition_of_key(work.key) % self._shards}" == actor
+            ):
+                return work
+        return None
+
+    def _numbers(self) -> Iterator[int]:
+        while self.taken < PROBES:
+            self.taken += 1
+            yield self._workload.orders - self.taken
+
 
 SEED_CONCURRENCY = 8
 PATIENCE_S = 180.0

@@ -19,16 +19,14 @@ from pathlib import Path
 
 from rich.console import Console
 
-from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, run_directories
+from raytx.loadgen.chaos.campaign import Campaign, CliDeployment, RoundOptions, run_directories
 from raytx.loadgen.chaos.disk_faults import wait_end
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.inject import InjectedFault, await_recoveries
-from raytx.loadgen.chaos.live_view import ChaosView
-from raytx.loadgen.chaos.network_namespaces import Drop, Network, network
-from raytx.loadgen.chaos.options import RoundOptions
-from raytx.loadgen.chaos.ray_nodes import SHARD, STORE, Nodes, RayNode
-from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
-from raytx.loadgen.chaos.run import announce, settings_of
+from raytx.loadgen.chaos.namespaces import Drop, Network, network
+from raytx.loadgen.chaos.planned_faults import announce, settings_of
+from raytx.loadgen.chaos.ray_cluster import SHARD, STORE, Nodes, RayNode
+from raytx.loadgen.chaos.report import ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.thresholds import Limits
 from raytx.orchestrator.storage.processes import ProcessId, is_alive
 

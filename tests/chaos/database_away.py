@@ -23,7 +23,7 @@ from raytx import connect
 from raytx.loadgen.chaos.campaign import CliDeployment
 from raytx.loadgen.chaos.disk_faults import full_disk, small_disk
 from raytx.loadgen.chaos.find_processes import Targets
-from raytx.loadgen.chaos.workload import make_workload
+from raytx.loadgen.chaos.load_worker import make_workload
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError

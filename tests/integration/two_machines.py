@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from raytx import Client
-from raytx.loadgen.chaos.machine_cluster import MachineCluster
+from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.testing.postgres_server import PostgresServer
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
-from raytx.loadgen.chaos.run import ChaosOptions
+from raytx.loadgen.chaos.planned_faults import ChaosOptions
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.admin.database_checks import examine_database, judge
 from raytx.orchestrator.admin.health import Observed, advise

@@ -17,7 +17,7 @@ from raytx.loadgen.chaos.disk_faults import full_disk, injected, small_disk, wai
 from raytx.loadgen.chaos.fault_plan import Kind, Step
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, await_recoveries
-from raytx.loadgen.chaos.network_namespaces import Drop, network
+from raytx.loadgen.chaos.namespaces import Drop, network
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.processes import identify, is_alive
 

@@ -12,19 +12,21 @@ from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.chaos.failovers import FailoverOptions
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, Kind
 from raytx.loadgen.chaos.killed_nodes import NodeOptions
-from raytx.loadgen.chaos.load_worker import CANCELLED_ONE_IN, TWICE_ONE_IN, ChaosClient
-from raytx.loadgen.chaos.lost_nodes import ZombieOptions
-from raytx.loadgen.chaos.network_partitions import PartitionOptions
-from raytx.loadgen.chaos.recovery_times import RecoveryTimer
-from raytx.loadgen.chaos.run import ChaosOptions
-from raytx.loadgen.chaos.workload import (
+from raytx.loadgen.chaos.load_process import OutcomeCounts
+from raytx.loadgen.chaos.load_worker import (
+    CANCELLED_ONE_IN,
     PROBES,
+    TWICE_ONE_IN,
+    ChaosClient,
     EndlessFeed,
-    OutcomeCounts,
     Probes,
     make_workload,
     scarce_seed_inputs,
 )
+from raytx.loadgen.chaos.lost_nodes import ZombieOptions
+from raytx.loadgen.chaos.network_partitions import PartitionOptions
+from raytx.loadgen.chaos.planned_faults import ChaosOptions
+from raytx.loadgen.chaos.recovery_times import RecoveryTimer
 from raytx.loadgen.clients.history import Answer as Heard
 from raytx.loadgen.clients.history import Call, HistoryWriter, read_history
 from raytx.loadgen.workloads.retail import LineRange

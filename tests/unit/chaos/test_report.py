@@ -10,9 +10,9 @@ from raytx.actors.shop import with_providers
 from raytx.loadgen.chaos.campaign import terminal_s_max
 from raytx.loadgen.chaos.fault_plan import Kind, make_plan
 from raytx.loadgen.chaos.inject import InjectedFault
+from raytx.loadgen.chaos.planned_faults import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults, spread
-from raytx.loadgen.chaos.run import ChaosOptions
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import load_app

@@ -12,7 +12,13 @@ from pathlib import Path
 
 from rich.console import Console
 
-from raytx.loadgen.chaos.campaign import FAULTS, Campaign, CliDeployment, run_directories
+from raytx.loadgen.chaos.campaign import (
+    FAULTS,
+    Campaign,
+    CampaignOptions,
+    CliDeployment,
+    run_directories,
+)
 from raytx.loadgen.chaos.disk_faults import strace_is_there
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
@@ -23,9 +29,7 @@ from raytx.loadgen.chaos.fault_plan import (
     refuse_file_faults,
 )
 from raytx.loadgen.chaos.inject import FaultInjector, InjectedFault
-from raytx.loadgen.chaos.live_view import ChaosView
-from raytx.loadgen.chaos.options import CampaignOptions
-from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
+from raytx.loadgen.chaos.report import ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.thresholds import Limits
 from raytx.orchestrator.core.settings import Settings, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
