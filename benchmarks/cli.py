@@ -26,27 +26,19 @@ class Name(StrEnum):
     SYSTEMS = "systems"
     FLOOR = "floor"
     HISTORY = "history"
-    HEAD_OF_LINE = "head-of-line"
     SHARDS = "shards"
-    TRANSPORT = "transport"
-    COST = "cost"
     LATENCY = "latency"
     MEMORY = "memory"
     RECOVERY = "recovery"
-    METRICS = "metrics"
 
 
 ABOUT = {
     Name.SYSTEMS: "raytx against plain Ray actors without durability, and DBOS where installed",
     Name.FLOOR: "raytx against one plain process that makes the same records durable",
     Name.HISTORY: "with --transactions stored already, against an empty data directory",
-    Name.HEAD_OF_LINE: "1 % of the payments take 500 ms: latency of the other orders",
     Name.SHARDS: "1, 2 and 4 orchestrators, or the numbers given by --count",
-    Name.TRANSPORT: "direct connections against Ray calls",
-    Name.COST: "CPU by role, bytes on disk and written, commits, fsyncs and calls per order",
     Name.LATENCY: "one order at a time, 16 in flight, and an open loop at half the capacity",
     Name.MEMORY: "resident memory of every actor after N orders and after 10 N",
-    Name.METRICS: "metrics and JSON log lines at their defaults, against neither; 7 rounds",
     Name.RECOVERY: "a shard is killed with all orders open: time until each has its outcome",
 }
 HELP = (
@@ -55,10 +47,9 @@ HELP = (
     "Nothing else should use the machine meanwhile.\n\n"
     + "\n\n".join(f"{name}: {text}" for name, text in ABOUT.items())
 )
-DETAILED = frozenset({Name.COST, Name.MEMORY, Name.RECOVERY, Name.HISTORY})
+DETAILED = frozenset({Name.MEMORY, Name.RECOVERY, Name.HISTORY})
 CONCURRENCY_TO_KILL = 10_000
-ROUNDS = {Name.METRICS: 7}
-ROUNDS_USUAL = 3
+ROUNDS = 3
 STDERR = Console(stderr=True)
 
 # Options of single benchmarks
@@ -78,7 +69,6 @@ Rate = Annotated[
     float,
     typer.Option(min=0, help="latency: half of the capacity, in orders/s; 0: measure it first."),
 ]
-Strace = Annotated[bool, typer.Option(help="cost: count system calls, too, in separate runs.")]
 
 cli = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False)
 
@@ -97,9 +87,7 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
     warm_up: Annotated[
         int | None, typer.Option(min=0, help="Orders before the measured ones; default: a tenth.")
     ] = None,
-    rounds: Annotated[
-        int | None, typer.Option(min=1, help=f"Runs per side; default: {ROUNDS_USUAL}.")
-    ] = None,
+    rounds: Annotated[int, typer.Option(min=1, help="Runs per side.")] = ROUNDS,
     lines: Annotated[
         str,
         typer.Option(metavar="MIN-MAX", help="Lines per order; '': as measured at a real shop."),
@@ -121,7 +109,6 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
     retention_s: Retention = 604_800,
     count: Counts = None,
     rate: Rate = 0.0,
-    strace: Strace = True,  # noqa: FBT002
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,  # noqa: FBT002
 ) -> None:
     """See `HELP`."""
@@ -142,9 +129,8 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
         retention_s=retention_s,
         counts=tuple(count or (1, 2, 4)),
         rate_per_s=rate,
-        strace=strace,
     )
-    ok = _compare(name, plan, asked, rounds or ROUNDS.get(name, ROUNDS_USUAL), as_json=as_json)
+    ok = _compare(name, plan, asked, rounds, as_json=as_json)
     raise typer.Exit(0 if ok else 1)
 
 

@@ -24,7 +24,6 @@ OTHERS = (
     System.DBOS_POSTGRES,
     System.DBOS_POSTGRES_THREADS,
 )
-SLOW_SHARE, SLOW_MS, FAST_MS = 0.01, 500, 1
 ONE_IN_FLIGHT, FEW_IN_FLIGHT = 1, 16
 
 
@@ -85,27 +84,6 @@ def history(plan: Plan, directories: Mapping[int, str]) -> Comparison:
     )
 
 
-def head_of_line(plan: Plan) -> Comparison:
-    """Compare runs in which 1 % of the payments take 500 ms longer, or only 1 ms (the base)."""
-    sides = {
-        "nothing waits": plan,
-        "none is slow": _changed(plan, slow_share=SLOW_SHARE, slow_ms=FAST_MS),
-        "1 % slow": _changed(plan, slow_share=SLOW_SHARE, slow_ms=SLOW_MS),
-    }
-    return Comparison(
-        sides,
-        "none is slow",
-        (
-            "orders_per_s",
-            "latency_ms.p50",
-            "latency_ms.p99",
-            "others_p50_ms",
-            "others_p99_ms",
-            "slow_share",
-        ),
-    )
-
-
 def shards(plan: Plan, counts: Iterable[int]) -> Comparison:
     """Compare numbers of orchestrators."""
     sides = {
@@ -115,21 +93,6 @@ def shards(plan: Plan, counts: Iterable[int]) -> Comparison:
         for count in counts
     }
     return Comparison(sides, next(iter(sides)), (*THROUGHPUT, "cpu_us_per_order.orchestrator"))
-
-
-def transport(plan: Plan) -> Comparison:
-    """Compare direct connections with Ray calls."""
-    sides = {
-        name: _changed(plan, settings=[*plan.settings, f"transport={name}"])
-        for name in ("direct", "ray")
-    }
-    return Comparison(sides, "ray", THROUGHPUT)
-
-
-def metrics(plan: Plan) -> Comparison:
-    """Compare metrics and JSON log lines at their defaults with neither."""
-    silent = _changed(plan, settings=[*plan.settings, "metrics_ms=0", "log_level=OFF"])
-    return Comparison({"metrics and logs": plan, "neither": silent}, "neither", THROUGHPUT)
 
 
 def latency(plan: Plan, capacity_per_s: float) -> Comparison:
@@ -153,26 +116,6 @@ def latency(plan: Plan, capacity_per_s: float) -> Comparison:
             "latency_ms.p99",
             "latency_ms.p999",
             "lateness_ms.p99",
-        ),
-    )
-
-
-def cost(plan: Plan, *, traced: bool) -> Comparison:
-    """Measure CPU, bytes and calls per order; strace counts system calls in separate runs."""
-    sides = {"raytx": plan} | ({"under strace": _changed(plan, strace=True)} if traced else {})
-    return Comparison(
-        sides,
-        "",
-        (
-            "orders_per_s",
-            "cpu_us_per_order.total",
-            "ray_cpu_us_per_order",
-            "bytes_on_disk_per_order",
-            "bytes_written_per_order",
-            "commits_per_order",
-            "log_appends_per_order",
-            "fsyncs_per_order",
-            "exchanges_per_order",
         ),
     )
 

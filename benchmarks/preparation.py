@@ -14,7 +14,6 @@ import msgspec
 from benchmarks import comparisons
 from benchmarks.baseline.history import write_history
 from benchmarks.comparisons import OTHERS, Comparison
-from benchmarks.measure import system_calls
 from benchmarks.measure.run_plan import ON_DBOS, ON_POSTGRES, Plan, System
 from benchmarks.paired_runs import Execute, FailedRunError, execute
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -33,7 +32,6 @@ class BenchmarkOptions(NamedTuple):
     retention_s: int = 604_800
     counts: tuple[int, ...] = (1, 2, 4)
     rate_per_s: float = 0.0
-    strace: bool = True
 
 
 class Preparation:
@@ -75,14 +73,10 @@ class Preparation:
             "systems": self._systems,
             "history": self._history,
             "latency": self._latency,
-            "cost": self._cost,
             "shards": lambda: comparisons.shards(self._plan, self._asked.counts),
         }
         plain = {
             "floor": comparisons.floor,
-            "head-of-line": comparisons.head_of_line,
-            "transport": comparisons.transport,
-            "metrics": comparisons.metrics,
             "memory": comparisons.memory,
             "recovery": comparisons.recovery,
         }
@@ -133,11 +127,6 @@ class Preparation:
                 f"capacity: {capacity:,.0f} orders/s at {self._plan.concurrency:,} in flight"
             )
         return comparisons.latency(self._plan, capacity)
-
-    def _cost(self) -> Comparison:
-        if self._asked.strace and not system_calls.available():
-            self._progress("system calls are not counted: install strace")
-        return comparisons.cost(self._plan, traced=self._asked.strace and system_calls.available())
 
 
 def missing(system: System) -> str:

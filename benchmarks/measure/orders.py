@@ -18,8 +18,6 @@ WEEK_MS = 7 * 24 * 3_600_000
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 LATENESS = {"p99": 99.0, "max": 100.0}
 
-Watch = Callable[[str, int, int], None]
-
 
 def workload_of(plan: Plan) -> Workload:
     """Return all orders of a run: warm-up, measured and further ones."""
@@ -79,12 +77,11 @@ def place(
     concurrency: int,
     *,
     progress: Callable[[Tally, int], None] | None = None,
-    watch: Watch | None = None,
 ) -> Tally:
     """Place some of the orders in a closed loop."""
     feed = OrderRange(workload, first, count)
     return Driver(
-        port, feed, concurrency=concurrency, patience_s=PATIENCE_S, progress=progress, watch=watch
+        port, feed, concurrency=concurrency, patience_s=PATIENCE_S, progress=progress
     ).run()
 
 
@@ -94,23 +91,12 @@ def measure(
     plan: Plan,
     *,
     progress: Callable[[Tally, int], None] | None = None,
-    watch: Watch | None = None,
 ) -> Tally:
     """Place the measured orders, in a closed or open loop as the plan says."""
     if not plan.rate_per_s:
-        return place(
-            port,
-            workload,
-            plan.warm_up,
-            plan.orders,
-            plan.concurrency,
-            progress=progress,
-            watch=watch,
-        )
+        return place(port, workload, plan.warm_up, plan.orders, plan.concurrency, progress=progress)
     feed = OrderRange(workload, plan.warm_up, arriving(plan))
-    return OpenLoop(
-        port, feed, [_arrivals(plan)], patience_s=PATIENCE_S, progress=progress, watch=watch
-    ).run()
+    return OpenLoop(port, feed, [_arrivals(plan)], patience_s=PATIENCE_S, progress=progress).run()
 
 
 def latency_ms(tally: Tally) -> dict[str, float]:

@@ -116,16 +116,6 @@ def committed_since(log: Path, saga: str, since_ms: int) -> int:
     return int(row[0])
 
 
-def ids_by_key(log: Path, since_ms: int) -> dict[str, str]:
-    """Return the transaction ids by key, of those that began since a time (Unix ms)."""
-    with closing(open_reader(log)) as connection:
-        return dict(
-            connection.execute(
-                "SELECT key, txn FROM transactions WHERE txn >= ?", (oldest_id(since_ms),)
-            )
-        )
-
-
 def size_of(data: Path) -> int:
     """Return the bytes of a directory's files, without the space reserved for a full disk."""
     return sum(file.stat().st_size for file in _files(data) if not file.name.endswith(".ballast"))

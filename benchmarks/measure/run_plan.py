@@ -50,9 +50,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         settings: of the deployment, `NAME=VALUE` as `raytx up --set` takes them; for raytx only.
         rate_per_s: open loop with Poisson arrivals at this rate; 0: closed loop.
         history: a data directory with transactions to continue from; "": a new one.
-        slow_share: share of payments that take `slow_ms` longer.
-        slow_ms: see `slow_share`; 0: none does.
-        strace: count system calls of the actors as well, which slows them down.
         kill: kill a shard with all orders open; closed loop, raytx only.
         further: orders placed after the measured ones on the same deployment, to see memory grow.
         scratch: directory for temporary data directories; "": the system's.
@@ -67,9 +64,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     settings: list[str] = []
     rate_per_s: float = 0.0
     history: str = ""
-    slow_share: float = 0.0
-    slow_ms: int = 0
-    strace: bool = False
     kill: bool = False
     further: int = 0
     scratch: str = ""

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from benchmarks.measure import orders, system_calls, validity
-from benchmarks.measure.call_counts import COUNTED_APP, calls_of
+from benchmarks.measure import orders, validity
 from benchmarks.measure.orders import WEEK_MS
 from benchmarks.measure.process_stats import (
     RAY,
@@ -22,7 +18,6 @@ from benchmarks.measure.process_stats import (
     memory,
 )
 from benchmarks.measure.run_plan import Measured, Plan, data_directory
-from benchmarks.measure.slow_payments import SlowPayments
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Workload
@@ -40,7 +35,6 @@ SHOP = "raytx.actors.shop:app"
 STATUS_S = 5.0
 SPARES_S_MAX = 30.0
 END_WAIT_S_MAX = 60.0
-PAYMENT = "payment"
 
 
 def run(plan: Plan) -> Measured:
@@ -54,9 +48,7 @@ def run(plan: Plan) -> Measured:
     with data_directory(plan) as data:
         began_ms = time.time_ns() // 1_000_000
         began_s = time.perf_counter()
-        with connect(
-            data, app=COUNTED_APP if plan.strace else SHOP, settings=settings_of(plan, data)
-        ) as client:
+        with connect(data, app=SHOP, settings=settings_of(plan, data)) as client:
             start_s = time.perf_counter() - began_s
             # The client's connections log, too
             configure_logging(CLIENT, data, LogLevel.WARNING, stderr=False)
@@ -89,22 +81,14 @@ class _Run:
             raise TimeoutError(f"the warm workers were not ready within {SPARES_S_MAX:.0f} s")
         self._wait_until_ended()
         before = self._look()
-        slow = SlowPayments(self._data, plan)
-        with self._strace() as counted:
-            meter = Meter(self._statuses)
-            processes = ProcessMeter({RAY: daemons(client.deployment.server_pids().values())})
-            tally = orders.measure(
-                client,
-                self._workload,
-                plan,
-                progress=lambda *_: meter.sample(),
-                watch=slow.watch if plan.slow_ms else None,
-            )
-            cost = processes.cost(orders.counts_of(tally)[0])
-            # The actors' work after the last outcome is part of the cost; the client only waits
-            # then
-            self._wait_until_ended()
-            usage = meter.stop()
+        meter = Meter(self._statuses)
+        processes = ProcessMeter({RAY: daemons(client.deployment.server_pids().values())})
+        tally = orders.measure(client, self._workload, plan, progress=lambda *_: meter.sample())
+        cost = processes.cost(orders.counts_of(tally)[0])
+        # The actors' work after the last outcome is part of the cost; the client only waits
+        # then
+        self._wait_until_ended()
+        usage = meter.stop()
         self._count(tally)
         self.asked = orders.expected_outcomes(plan, tally)
         after = self._look()
@@ -114,8 +98,6 @@ class _Run:
             cost[RAY],
         )
         measured.figures |= figures(before, after, measured.orders) | memory(after, "rss_mb")
-        measured.figures |= slow.figures() if plan.slow_ms else {}
-        measured.figures |= self._calls(counted, measured.orders)
         if plan.further:
             measured.figures |= self._further(after)
         return measured
@@ -131,26 +113,6 @@ class _Run:
         after = self._look()
         grown = {f"rss_growth.{name}": after.rss[name] / rss for name, rss in before.rss.items()}
         return memory(after, "rss_mb_further") | grown | {"rss_growth_most": max(grown.values())}
-
-    def _strace(self) -> Any:
-        if not self._plan.strace:
-            return nullcontext({})
-        return system_calls.counted({status["name"]: status["pid"] for status in self._statuses()})
-
-    def _calls(self, counted: Mapping[str, Mapping[str, int]], count: int) -> dict[str, float]:
-        if not self._plan.strace:
-            return {}
-        found = {
-            f"{call}_per_order.{name}": number / count
-            for name, calls in counted.items()
-            for call, number in calls.items()
-        }
-        syncs = sum(calls.get(call, 0) for calls in counted.values() for call in system_calls.SYNCS)
-        return (
-            found
-            | {"fsyncs_per_order": syncs / count}
-            | calls_of(self._statuses(), self._workload.orders)
-        )
 
     def _count(self, tally: Tally) -> None:
         self.committed += orders.counts_of(tally)[1]
@@ -188,13 +150,4 @@ def _log_open_s(data: Path) -> float:
 
 
 def settings_of(plan: Plan, data: Path) -> Settings:
-    """Return the deployment's settings; slow payments are simulated failures.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming the setting.
-    """
-    slow = {
-        PAYMENT: {"seed": plan.seed, "tail_ms": plan.slow_ms, "tail_probability": plan.slow_share}
-    }
-    chosen = {"faults": slow} if plan.slow_ms else {}
-    return parse_settings(plan.settings, DataDirectory(data).settings(), **chosen)
+    return parse_settings(plan.settings, DataDirectory(data).settings())

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import math
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -14,15 +12,9 @@ from typer.testing import CliRunner
 from benchmarks import comparisons
 from benchmarks.cli import ABOUT, cli
 from benchmarks.measure.run_plan import Measured, Plan, System
-from benchmarks.measure.slow_payments import SlowPayments, quantile
-from benchmarks.measure.system_calls import parse
 from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
 from benchmarks.preparation import BenchmarkOptions, Preparation, installed, missing
 from benchmarks.report import render, to_json
-from raytx.actors.runtime.fault_injection import Draws
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError
 
 
@@ -132,14 +124,10 @@ def test_every_comparison_shows_figures_that_are_named_right() -> None:
         comparisons.systems(plan, comparisons.OTHERS, 100),
         comparisons.floor(plan),
         comparisons.history(plan, {5: "d"}),
-        comparisons.head_of_line(plan),
         comparisons.shards(plan, (1, 2)),
-        comparisons.transport(plan),
         comparisons.latency(plan, 1_000),
-        comparisons.cost(plan, traced=True),
         comparisons.memory(plan),
         comparisons.recovery(plan),
-        comparisons.metrics(plan),
     ]
     for comparison in found:
         assert not comparison.base or comparison.base in comparison.sides
@@ -148,8 +136,8 @@ def test_every_comparison_shows_figures_that_are_named_right() -> None:
         assert all("transport=ray" in side.settings for side in mine), (
             "--set reaches every deployment"
         )
-    assert found[4].sides["2 shards"].settings == ["transport=ray", "shards=2"]
-    assert found[6].sides["open loop, 500/s"].rate_per_s == 500
+    assert found[3].sides["2 shards"].settings == ["transport=ray", "shards=2"]
+    assert found[4].sides["open loop, 500/s"].rate_per_s == 500
 
 
 def test_slower_systems_get_fewer_orders_with_as_many_in_flight() -> None:
@@ -222,38 +210,3 @@ def test_the_help_lists_every_benchmark() -> None:
     result = CliRunner().invoke(cli, ["--help"], env={"COLUMNS": "200"})
     assert result.exit_code == 0
     assert [name for name in ABOUT if f"{name}:" not in result.output] == []
-
-
-def test_quantiles() -> None:
-    assert quantile(list(range(1, 101)), 0.99) == 100
-    assert quantile(list(range(1, 101)), 0.5) == 51
-    assert quantile([], 0.5) == 0
-
-
-def test_slow_payments_are_those_that_the_simulated_failures_draw() -> None:
-    plan = Plan(seed=7, slow_share=0.1, slow_ms=500)
-    slow = SlowPayments(Path("unused"), plan)
-    draws = Draws(FaultSettings(seed=7, tail_ms=500, tail_probability=0.1), opening=3)
-    ids = [make_id(1_000 + number, number % 256, 1, number) for number in range(2_000)]
-    mine = [slow.is_slow(txn) for txn in ids]
-    theirs = [
-        draws.hits(
-            "tail_probability",
-            Command(txn, "authorize", Kind.PREPARE, 1, 9, "authorize", b"request"),
-        )
-        for txn in ids
-    ]
-    assert mine == theirs
-    assert math.isclose(sum(mine) / len(mine), 0.1, abs_tol=0.03)
-
-
-def test_the_table_of_strace_is_read() -> None:
-    report = """% time     seconds  usecs/call     calls    errors syscall
------- ----------- ----------- --------- --------- ----------------
- 61.29    0.001200          12       100           fdatasync
- 30.10    0.000590           5       118        11 recvmsg
-  8.61    0.000169           4        42           unlink
------- ----------- ----------- --------- --------- ----------------
-100.00    0.001959           7       260        11 total
-"""
-    assert parse(report) == {"fdatasync": 100, "recvmsg": 118}
