@@ -17,7 +17,7 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from benchmarks.measure.run_plan import Measured, Plan
+from benchmarks.run_plan import Measured, Plan
 
 # Limit of one run
 TIMEOUT_S = 4 * 3_600.0

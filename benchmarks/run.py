@@ -12,19 +12,18 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.measure.run_plan import ON_DBOS, Measured, Plan, System
+from benchmarks.run_plan import ON_DBOS, Measured, Plan, System
 
 _RUNNERS = {
     System.RAYTX: "benchmarks.systems.raytx",
     System.PLAIN_RAY: "benchmarks.systems.plain_ray",
-    System.FLOOR: "benchmarks.baseline.run",
+    System.FLOOR: "benchmarks.systems.floor",
 } | dict.fromkeys(ON_DBOS, "benchmarks.systems.dbos_workflow")
-_KILL = "benchmarks.systems.recovery"
 
 
 def run(plan: Plan) -> Measured:
     """Run one plan in this process."""
-    module = _KILL if plan.kill else _RUNNERS[plan.system]
+    module = _RUNNERS[plan.system]
     # Imported here, since each system needs others: Ray would slow the floor down
     measured: Measured = importlib.import_module(module).run(plan)
     return measured

@@ -24,9 +24,9 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.baseline.stores import SHOP, BaselineStores
-from benchmarks.measure import orders
-from benchmarks.measure.run_plan import Plan
+from benchmarks import orders
+from benchmarks.run_plan import Plan
+from benchmarks.stores import SHOP, BaselineStores
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention

@@ -17,11 +17,10 @@ from typing import Any
 
 from dbos import DBOS, DBOSConfig, SetWorkflowID
 
-from benchmarks.measure import orders, validity
-from benchmarks.measure.other_drivers import AsyncPort, ThreadedPort
-from benchmarks.measure.process_stats import ProcessMeter
-from benchmarks.measure.run_plan import ON_POSTGRES, Measured, Plan, System
-from benchmarks.systems.shop_in_memory import Money, Outbox, Parcels, Stock
+from benchmarks import orders, validity
+from benchmarks.process_stats import ProcessMeter
+from benchmarks.run_plan import ON_POSTGRES, Measured, Plan, System
+from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock, ThreadedPort
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
 from raytx.orchestrator.testing.postgres_server import PostgresServer
 

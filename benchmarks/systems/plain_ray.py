@@ -15,11 +15,10 @@ from typing import Any
 import psutil
 import ray
 
-from benchmarks.measure import orders, validity
-from benchmarks.measure.other_drivers import AsyncPort
-from benchmarks.measure.process_stats import RAY, ProcessMeter, daemons
-from benchmarks.measure.run_plan import Measured, Plan
-from benchmarks.systems.shop_in_memory import Money, Outbox, Parcels, Stock
+from benchmarks import orders, validity
+from benchmarks.process_stats import RAY, ProcessMeter, daemons
+from benchmarks.run_plan import Measured, Plan
+from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
 
 SERVICES: Mapping[str, type] = {

@@ -12,15 +12,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from benchmarks.baseline import history as history_module
-from benchmarks.baseline.history import write_history
-from benchmarks.baseline.stores import BaselineStores
-from benchmarks.baseline.writer import OrderWriter
-from benchmarks.measure import orders
-from benchmarks.measure.run_plan import Measured, Plan, System
-from benchmarks.measure.validity import check_stored
+from benchmarks import orders
 from benchmarks.run import run
-from benchmarks.systems.shop_in_memory import Money, Outbox, Parcels, Stock
+from benchmarks.run_plan import Measured, Plan, System
+from benchmarks.stores import BaselineStores
+from benchmarks.systems import floor as history_module
+from benchmarks.systems.floor import OrderWriter, write_history
+from benchmarks.systems.rivals import Money, Outbox, Parcels, Stock
+from benchmarks.validity import check_stored
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import Row
 from raytx.actors.runtime.store import Retention, Store, row_of, value_crc

@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from benchmarks.baseline.stores import BaselineStores
-from benchmarks.measure import orders, validity
-from benchmarks.measure.other_drivers import AsyncPort, ThreadedPort
-from benchmarks.measure.process_stats import Snapshot, figures, look, size_of
-from benchmarks.measure.run_plan import Measured, Plan, System
+from benchmarks import orders, validity
 from benchmarks.paired_runs import FailedRunError, execute
-from benchmarks.systems.recovery import last_prepared, served_again
+from benchmarks.process_stats import Snapshot, figures, look, size_of
+from benchmarks.run_plan import Measured, Plan, System
+from benchmarks.stores import BaselineStores
+from benchmarks.systems.raytx import last_prepared, served_again
+from benchmarks.systems.rivals import AsyncPort, ThreadedPort
 from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.store import Store
 from raytx.loadgen.clients.measurements import Tally

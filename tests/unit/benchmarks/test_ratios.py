@@ -10,11 +10,10 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from benchmarks import comparisons
-from benchmarks.cli import ABOUT, cli
-from benchmarks.measure.run_plan import Measured, Plan, System
+from benchmarks.cli import ABOUT, cli, render, to_json
+from benchmarks.comparisons import BenchmarkOptions, Preparation, installed, missing
 from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
-from benchmarks.preparation import BenchmarkOptions, Preparation, installed, missing
-from benchmarks.report import render, to_json
+from benchmarks.run_plan import Measured, Plan, System
 from raytx.orchestrator.errors import DefiniteError
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from benchmarks.measure.run_plan import Plan
+from benchmarks.run_plan import Plan
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver, Port
 from raytx.loadgen.clients.measurements import Tally

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from benchmarks.measure.orders import WEEK_MS
+from benchmarks.orders import WEEK_MS
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key

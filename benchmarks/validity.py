@@ -8,8 +8,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure.process_stats import committed_since
-from benchmarks.measure.run_plan import Measured
+from benchmarks.process_stats import committed_since
+from benchmarks.run_plan import Measured
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
