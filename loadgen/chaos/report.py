@@ -20,7 +20,6 @@ from raytx.loadgen.chaos.inject import LOSES_DRIVER, InjectedFault
 from raytx.loadgen.chaos.load_process import LoadProcess
 
 TERMINAL_S_MAX = 10.0
-RECOVERY_MS_MEDIAN_MAX = 1_000.0
 
 
 class Checked(Protocol):
