@@ -31,17 +31,10 @@ from raytx.loadgen.clients.history import (
     histories,
     read_history,
 )
-from raytx.loadgen.clients.measurements import Tally
+from raytx.loadgen.clients.measurements import Progress, Tally, Watch
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
 from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.place import (
-    PlacedOrders,
-    Progress,
-    Watch,
-    driver_processes,
-    load_seed_data,
-    place,
-)
+from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
 from raytx.loadgen.prepare import Prepared, prepare
 from raytx.loadgen.results.schema import Capacity
 from raytx.loadgen.results.summary import Summary

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
-from raytx.loadgen.clients.closed_loop import Times
+from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.retail import LineRange, OrderProfile
 from raytx.orchestrator.core.settings import Settings, Transport, make_settings

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,11 +14,11 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import SpawnProcess
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raytx.loadgen.clients.closed_loop import Driver, Milestone, Port
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
-from raytx.loadgen.clients.measurements import Tally, sum_tallies
+from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.prepare import Prepared, prepare
@@ -26,10 +27,12 @@ from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 
-SEED_CONCURRENCY = 8
-
-Watch = Callable[[str, int, int], None]
-Progress = Callable[[Tally, int], None]
+SEED_CONCURRENCY: Final = 8
+READY_S_MAX: Final = 300.0
+END_S_MAX: Final = 3.0
+# Delay before the common start, so that all processes have received it
+HEAD_START_NS: Final = 100_000_000
+NAMES: Final = "abcdefghijklmnopqrstuvwxyz"
 
 
 @dataclass(slots=True)
@@ -111,14 +114,6 @@ def place(
     return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)
 
 
-READY_S_MAX: Final = 300.0
-END_S_MAX: Final = 3.0
-# Delay before the common start, so that all processes have received it
-HEAD_START_NS: Final = 100_000_000
-NAMES: Final = "abcdefghijklmnopqrstuvwxyz"
-PROCESSES_MAX: Final = len(NAMES)
-
-
 @dataclass(slots=True)
 class _Child:
     """One process that places orders."""
@@ -126,6 +121,12 @@ class _Child:
     name: str
     process: SpawnProcess
     pipe: Connection
+
+
+class _Failure(NamedTuple):
+    kind: type[DefiniteError | IndefiniteError]
+    code: str
+    text: str
 
 
 class MultiProcessRun:
@@ -158,11 +159,11 @@ class MultiProcessRun:
         placed: dict[str, PlacedOrders] = {}
         while len(placed) < len(self._children):
             for child in self._waiting(placed):
-                kind, content = _receive(child)
-                if kind == "progress":
-                    shown[child.name] = Tally.from_plain(content[0]), content[1]
+                message = _receive(child)
+                if isinstance(message, PlacedOrders):
+                    placed[child.name] = message
                 else:
-                    placed[child.name] = PlacedOrders(Tally.from_plain(content[0]), *content[1:])
+                    shown[child.name] = message
             progress(
                 sum_tallies(tally for tally, _ in shown.values()),
                 sum(in_flight for _, in_flight in shown.values()),
@@ -232,25 +233,22 @@ def driver_processes(
             child.process.join()
 
 
-def _receive(child: _Child) -> tuple[str, Any]:
+def _receive(child: _Child) -> Any:
     try:
-        kind, content = child.pipe.recv()
+        message = child.pipe.recv()
     except EOFError:
         raise IndefiniteError(
             ErrorCode.UNREACHABLE, f"{child.name} has died; its orders may have been placed"
         ) from None
-    if kind == "failed":
-        raise (DefiniteError if content[0] else IndefiniteError)(
-            content[1], f"{child.name}: {content[2]}"
-        )
-    return kind, content
+    if isinstance(message, _Failure):
+        raise message.kind(message.code, f"{child.name}: {message.text}")
+    return message
 
 
 def _together(parts: Sequence[PlacedOrders], begin_ns: int) -> PlacedOrders:
-    contents: dict[str, int] = {}
+    contents: Counter[str] = Counter()
     for part in parts:
-        for name, number in part.contents.items():
-            contents[name] = contents.get(name, 0) + number
+        contents.update(part.contents)
     return PlacedOrders(
         sum_tallies(part.tally for part in parts),
         sum(part.skipped for part in parts),
@@ -275,29 +273,25 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
             recorded = RecordedClient(client, writer)
             prepared = prepare(plan, run, baskets)
             load_seed_data(recorded, prepared)
-            pipe.send(("ready", None))
+            pipe.send("ready")
             placed = place(
                 recorded, prepared, begin_ns=pipe.recv(), progress=partial(_send_progress, pipe)
             )
             writer.flush()
-            pipe.send(
-                (
-                    "placed",
-                    (placed.tally.to_plain(), placed.skipped, placed.contents, placed.orders),
-                )
-            )
+            pipe.send(placed)
             # Wait until the parent has read this process's CPU time
             pipe.recv()
     except EOFError:
         # The parent has ended the run
         return
     except RaytxError as error:
-        pipe.send(("failed", (isinstance(error, DefiniteError), str(error.code), error.message)))
+        kind = DefiniteError if isinstance(error, DefiniteError) else IndefiniteError
+        pipe.send(_Failure(kind, str(error.code), error.message))
 
 
 def _send_progress(pipe: Connection, tally: Tally, in_flight: int) -> None:
     try:
-        pipe.send(("progress", (tally.for_progress().to_plain(), in_flight)))
+        pipe.send((tally, in_flight))
     except ConnectionError:
         # Handle a closed pipe like an end of the commands
         raise EOFError from None

@@ -1,17 +1,24 @@
-"""Counts of a driver: outcomes by saga and code, latencies, and both by second; they add up."""
+"""A driver's measurements: outcomes by saga and code, latencies, and both by second."""
 
 from __future__ import annotations
 
+import threading
+import time
 from array import array
-from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass, field
-from typing import Any, Final
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple
 
 from hdrh.histogram import HdrHistogram
 
-from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer
+from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Work
 
+NS: Final = 1_000_000_000
+# Interval of progress reports and of the search for overdue transactions
+TICK_S: Final = 0.5
+_TICK_NS: Final = int(TICK_S * NS)
+NEVER_NS: Final = 1 << 62
 LATENCY_US_MAX: Final = 3_600_000_000
 LATENCY_DIGITS: Final = 3
 # As precise as a histogram of three digits: each value stays in its bucket, so nothing is lost
@@ -52,19 +59,21 @@ class Second:
         latencies_us: number of orders by latency, rounded down to within 1 %.
         in_flight: transactions in flight at its end.
         offered: transactions that were due to arrive in it, in an open loop.
+        became: the outcomes of those transactions, whenever they came.
     """
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
     latencies_us: Counter[int] = field(default_factory=Counter)
     in_flight: int = 0
     offered: int = 0
+    became: Counter[Answer] = field(default_factory=Counter)
 
     def percentile_ms(self, percent: float) -> float:
         """Return a percentile of the second's latencies in ms; 0 if there were none."""
         return _percentile_ms(self.latencies_us, percent)
 
 
-@dataclass(slots=True)
+@dataclass
 class Tally:
     """The counts of a run.
 
@@ -97,7 +106,6 @@ class Tally:
     repeats: int = 0
     censored: int = 0
     lateness_us: Counter[int] = field(default_factory=Counter)
-    _noted: Counter[Answer] = field(default_factory=Counter)
 
     def of(self, saga: str) -> Counts:
         """Return the counts of one saga."""
@@ -143,16 +151,6 @@ class Tally:
         """Return a percentile of the lateness of an open loop in ms; 0 in a closed loop."""
         return _percentile_ms(self.lateness_us, percent)
 
-    def note_outcomes(self, second: int, in_flight: int) -> None:
-        """Record the outcomes since the last call under one second."""
-        outcomes: Counter[Answer] = Counter()
-        for counts in self.by_saga.values():
-            outcomes.update(counts.outcomes)
-        found = self.second(second)
-        found.outcomes.update(outcomes - self._noted)
-        found.in_flight = in_flight
-        self._noted = outcomes
-
     def second(self, number: int) -> Second:
         """Return one second of the run, counted from 0."""
         found = self.seconds.get(number)
@@ -161,16 +159,15 @@ class Tally:
         return found
 
     def for_progress(self) -> Tally:
-        """Return a copy with the counts and the last two seconds, for showing progress."""
-        last, counts = max(self.seconds, default=0), {saga: Counts() for saga in self.by_saga}
-        for saga, mine in counts.items():
-            mine.take(self.by_saga[saga])
-        return Tally(
-            self.orders_are,
-            counts,
-            seconds={n: self.seconds[n] for n in (last - 1, last) if n in self.seconds},
-            repeats=self.repeats,
-        )
+        """Return a copy of the counts and the last two seconds, safe from the client's thread."""
+        shown = Tally(self.orders_are, repeats=self.repeats)
+        for saga, counts in self.by_saga.items():
+            shown.of(saga).take(counts)
+        last = max(self.seconds, default=0)
+        for number in (last - 1, last):
+            if second := self.seconds.get(number):
+                shown.seconds[number] = replace(second, outcomes=second.outcomes.copy())
+        return shown
 
     def take(self, other: Tally) -> None:
         """Add the counts of another driver that ran at the same time."""
@@ -184,6 +181,7 @@ class Tally:
             mine.latencies_us.update(second.latencies_us)
             mine.in_flight += second.in_flight
             mine.offered += second.offered
+            mine.became.update(second.became)
         self.wall_s = max(self.wall_s, other.wall_s)
         self.window_s = max(self.window_s, other.window_s)
         self.ended_in_window += other.ended_in_window
@@ -191,53 +189,133 @@ class Tally:
         self.censored += other.censored
         self.lateness_us.update(other.lateness_us)
 
-    def to_plain(self) -> dict[str, Any]:
-        """Return plain data for another process; see `from_plain`."""
-        return {
-            "orders_are": sorted(self.orders_are),
-            "latencies": self.latencies.encode().decode(),
-            "by_saga": {
-                saga: [_plain(counts.outcomes), counts.aborted_by_code, counts.rejected_by_code]
-                for saga, counts in self.by_saga.items()
-            },
-            "seconds": [
-                [
-                    number,
-                    _plain(second.outcomes),
-                    list(second.latencies_us.items()),
-                    second.in_flight,
-                    second.offered,
-                ]
-                for number, second in self.seconds.items()
-            ],
-            "wall_s": self.wall_s,
-            "window_s": self.window_s,
-            "ended_in_window": self.ended_in_window,
-            "repeats": self.repeats,
-            "censored": self.censored,
-            "lateness_us": list(self.lateness_us.items()),
-        }
+    def __getstate__(self) -> dict[str, Any]:
+        # Driver processes send their tallies through a pipe, and a histogram cannot be pickled
+        return vars(self) | {"latencies": self.latencies.encode()}
 
-    @classmethod
-    def from_plain(cls, plain: dict[str, Any]) -> Tally:
-        """Return the tally from the data of `to_plain`, which may have passed through JSON."""
-        tally = cls(
-            frozenset(plain["orders_are"]),
-            latencies=HdrHistogram.decode(plain["latencies"]),
-            wall_s=plain["wall_s"],
-            window_s=plain["window_s"],
-            ended_in_window=plain["ended_in_window"],
-            repeats=plain["repeats"],
-            censored=plain["censored"],
-            lateness_us=Counter(dict(plain["lateness_us"])),
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, latencies=HdrHistogram.decode(state["latencies"]))
+
+
+# Called for every outcome with its key, start and end, both by `time.perf_counter_ns`
+Watch = Callable[[str, int, int], None]
+# Called at every tick with `Tally.for_progress` and the number of transactions in flight
+Progress = Callable[[Tally, int], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Times:
+    """When a run begins and which part of it is measured.
+
+    Attributes:
+        warm_up_s: transactions that begin this early are placed and audited, but not measured.
+        duration_s: nothing is placed later than this, warm-up included; None: until the feed ends.
+        begin_ns: the start by `time.perf_counter_ns`, to align several drivers; None: at once.
+    """
+
+    warm_up_s: float = 0.0
+    duration_s: float | None = None
+    begin_ns: int | None = None
+
+
+AT_ONCE: Final = Times()
+
+
+class Flight(NamedTuple):
+    saga: str
+    key: str
+    began_ns: int
+
+
+class Recorder:
+    """Tracks a driver's transactions in flight and records their outcomes in a tally.
+
+    All times are by `time.perf_counter_ns`. A driver that settles transactions on the client's
+    thread holds `lock` while it does. The other methods belong to the thread that runs the driver.
+    """
+
+    def __init__(
+        self, orders_are: frozenset[str], patience_s: float, progress: Progress | None
+    ) -> None:
+        self.tally = Tally(orders_are)
+        self.flights: dict[int, Flight] = {}
+        self.lock = threading.Lock()
+        self.begin_ns = self.warm_ns = self.stop_ns = self.ended_ns = 0
+        self._patience_ns = int(patience_s * NS)
+        self._progress = progress
+        self._ticks = 0
+        # Latencies that are not in the tally yet, by second and by whether they are measured
+        self._latencies_us: defaultdict[tuple[int, bool], array[int]] = defaultdict(
+            lambda: array("q")
         )
-        for saga, (outcomes, aborted, rejected) in plain["by_saga"].items():
-            tally.by_saga[saga] = Counts(_counter(outcomes), Counter(aborted), Counter(rejected))
-        for number, outcomes, latencies_us, in_flight, offered in plain["seconds"]:
-            tally.seconds[number] = Second(
-                _counter(outcomes), Counter(dict(latencies_us)), in_flight, offered
-            )
-        return tally
+
+    def begin(self, times: Times) -> None:
+        """Wait for the start of the run."""
+        now_ns = time.perf_counter_ns()
+        self.begin_ns = self.ended_ns = now_ns if times.begin_ns is None else times.begin_ns
+        self.warm_ns = self.begin_ns + int(times.warm_up_s * NS)
+        self.stop_ns = (
+            NEVER_NS if times.duration_s is None else self.begin_ns + int(times.duration_s * NS)
+        )
+        time.sleep(max(0, self.begin_ns - now_ns) / NS)
+
+    def start(self, work: Work, at_ns: int) -> None:
+        self.flights[work.number] = Flight(work.saga, work.key, at_ns)
+
+    def settle(self, number: int, answer: Answer, code: str, ended_ns: int) -> Flight | None:
+        """Record an outcome; return None if the transaction was settled or given up before."""
+        flight = self.flights.pop(number, None)
+        if flight is None:
+            return None
+        tally, second = self.tally, self.second_at(ended_ns)
+        tally.of(flight.saga).add(answer, code)
+        tally.second(second).outcomes[answer] += 1
+        if answer is not Answer.UNKNOWN and ended_ns > self.ended_ns:
+            self.ended_ns = ended_ns
+        if flight.saga in tally.orders_are and answer is not Answer.REJECTED:
+            warm = flight.began_ns >= self.warm_ns
+            self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)
+            if answer is Answer.UNKNOWN:
+                # The wait counts as its latency: without it, every percentile would be too low
+                tally.censored += warm
+            else:
+                tally.ended_in_window += self.warm_ns <= ended_ns <= self.stop_ns
+        return flight
+
+    def second_at(self, at_ns: int) -> int:
+        return max(0, at_ns - self.begin_ns) // NS
+
+    def tick(self) -> bool:
+        """Return whether a new tick has begun since the last call."""
+        before, self._ticks = self._ticks, (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
+        return self._ticks > before
+
+    def overdue(self, now_ns: int) -> list[int]:
+        """Return the transactions that have waited too long for their outcome."""
+        oldest_ns = now_ns - self._patience_ns
+        with self.lock:
+            return [number for number, one in self.flights.items() if one.began_ns < oldest_ns]
+
+    def report(self) -> None:
+        """Move the latencies into the tally, and show the progress."""
+        # A tick on a full second belongs to the second that is ending
+        second = self.second_at(time.perf_counter_ns() - NS // 20)
+        with self.lock:
+            measured = dict(self._latencies_us)
+            self._latencies_us.clear()
+            in_flight = self.tally.second(second).in_flight = len(self.flights)
+            shown = self.tally.for_progress()
+        # Histograms are slow, so the client's thread must not wait for them
+        for (number, warm), latencies_us in measured.items():
+            self.tally.record(latencies_us, number, warm=warm)
+        if self._progress is not None:
+            self._progress(shown, in_flight)
+
+    def finish(self, window_end_ns: int) -> Tally:
+        self.report()
+        self.tally.wall_s = (self.ended_ns - self.begin_ns) / NS
+        self.tally.window_s = max(0, window_end_ns - self.warm_ns) / NS
+        return self.tally
 
 
 def sum_tallies(tallies: Iterable[Tally]) -> Tally:
@@ -264,11 +342,3 @@ def _rounded(value: int, bits: int) -> int:
     if shift <= 0:
         return max(value, 1)
     return min(value, LATENCY_US_MAX) >> shift << shift
-
-
-def _plain(outcomes: Counter[Answer]) -> dict[str, int]:
-    return {kind.name: number for kind, number in outcomes.items()}
-
-
-def _counter(plain: dict[str, int]) -> Counter[Answer]:
-    return Counter({Answer[name]: number for name, number in plain.items()})

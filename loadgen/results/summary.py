@@ -19,7 +19,7 @@ from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
-from raytx.loadgen.clients.measurements import Counts, Tally
+from raytx.loadgen.clients.measurements import NS, Counts, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, Capacity
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.errors import ErrorCode
@@ -349,7 +349,6 @@ def _counts(counts: Counts) -> dict[str, Any]:
     }
 
 
-NS: Final = 1_000_000_000
 # CPU times are read twice a second; with a longer gap, a second's share of it is unknown
 SAMPLE_GAP_NS_MAX: Final = NS
 # Shortest part of a last second that is used: the kernel counts CPU time in 1/100 s

@@ -9,7 +9,8 @@ from collections import Counter
 
 import pytest
 
-from raytx.loadgen.clients.closed_loop import Driver, Milestone, Times
+from raytx.loadgen.clients.closed_loop import Driver, Milestone
+from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer, OrderFeed, SeedDataFeed, Workload

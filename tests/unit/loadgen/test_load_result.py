@@ -54,10 +54,11 @@ def tally(latencies=(1_000, 2_000, 50_000)):
     made = Tally(wall_s=2.0, window_s=1.5, ended_in_window=len(latencies))
     made.of("place_order").add(Answer.COMMITTED, "", len(latencies))
     made.record(array("q", latencies), 0, warm=True)
-    made.note_outcomes(0, 4)
+    made.second(0).outcomes[Answer.COMMITTED] = len(latencies)
+    made.second(0).in_flight = 4
     made.of("place_order").add(Answer.ABORTED, "OUT_OF_STOCK", 1)
     made.of("place_order").add(Answer.REJECTED, "E_OVERLOADED", 1)
-    made.note_outcomes(2, 0)
+    made.second(2).outcomes.update([Answer.ABORTED, Answer.REJECTED])
     made.second(0).offered = 6
     return made
 

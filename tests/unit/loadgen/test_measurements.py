@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import pickle
 import threading
 import time
 from array import array
@@ -11,8 +11,8 @@ from itertools import pairwise
 import pytest
 
 from raytx.loadgen.clients.arrivals import Arrivals
-from raytx.loadgen.clients.closed_loop import Driver, Times
-from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, sum_tallies
+from raytx.loadgen.clients.closed_loop import Driver
+from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, Times, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load import describe
 from raytx.loadgen.workloads.baskets import Baskets, Line
@@ -48,7 +48,8 @@ def tally(answer=Answer.COMMITTED, second=0, warm=True):
     )
     made.of("place_order").add(answer, "CODE", len(LATENCIES))
     made.record(array("q", LATENCIES), second, warm=warm)
-    made.note_outcomes(second, 3)
+    made.second(second).outcomes[answer] = len(LATENCIES)
+    made.second(second).in_flight = 3
     made.second(second).offered = 8
     made.record_lateness(array("q", [500, 2_000]))
     return made
@@ -86,7 +87,7 @@ def test_what_began_in_the_warm_up_shows_in_its_second_only():
 
 def test_tallies_add_up_also_by_way_of_another_process():
     parts = [tally(), tally(Answer.ABORTED, second=1), tally(Answer.REJECTED, second=1)]
-    carried = [Tally.from_plain(json.loads(json.dumps(part.to_plain()))) for part in parts]
+    carried = pickle.loads(pickle.dumps(parts))
     for whole in (sum_tallies(parts), sum_tallies(carried)):
         assert whole.orders.outcomes == {Answer.COMMITTED: 6, Answer.ABORTED: 6, Answer.REJECTED: 6}
         assert (whole.orders.aborted_by_code, whole.orders.rejected_by_code) == (
@@ -117,6 +118,8 @@ def test_what_is_shown_is_a_copy_since_the_clients_thread_goes_on_counting():
     made.of("return_items").add(Answer.COMMITTED, "")
     assert shown.orders.outcomes == {Answer.COMMITTED: 6}
     assert shown.by_saga.keys() == {"place_order"}
+    made.second(0).outcomes[Answer.ABORTED] += 1
+    assert shown.seconds[0].outcomes == {Answer.COMMITTED: 6}
     seen = []
     Driver(
         Slow(),

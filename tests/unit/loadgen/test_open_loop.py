@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from raytx.loadgen.clients.arrivals import Arrivals
-from raytx.loadgen.clients.closed_loop import Times
+from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
@@ -192,13 +192,10 @@ def test_what_is_told_counts_for_its_own_second_however_late_it_is_noticed():
             held_up.append(in_flight)
             time.sleep(0.7)
 
-    loop, tally, _ = run(client, rate=200.0, duration=0.7, progress=progress)
+    _, tally, _ = run(client, rate=200.0, duration=0.7, progress=progress)
     for timer in timers:
         timer.join()
     assert held_up[0] > 0
-    assert {n: second.outcomes for n, second in tally.seconds.items()} == {
-        n: second.outcomes for n, second in enumerate(loop.seconds)
-    }
     assert tally.seconds[0].latencies_us.total() == tally.seconds[0].outcomes[Answer.COMMITTED]
     assert tally.orders.outcomes[Answer.COMMITTED] == sum(
         second.outcomes.total() for second in tally.seconds.values()
