@@ -1,11 +1,18 @@
-"""Check stock and money against the log's decisions and the ledgers' rows."""
+"""Check stock and money, in the shop and in the banks.
+
+A SKU and an account are both a `Balance`. `Expected` derives their totals from the log's decisions
+alone, without any ledger or service's code, and `check_states` compares the services' final states
+with them. Balances and orders that an open transaction touches are not compared, since its effects
+may or may not be there. `NeverNegativeCheck` follows the balances over time.
+"""
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
@@ -14,47 +21,148 @@ from raytx.loadgen.checker.decisions import Claims
 from raytx.loadgen.checker.log_records import Transactions
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.snapshots import LedgerView
+from raytx.loadgen.clients.snapshot_reader import Balance
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITEMS
 from raytx.orchestrator.core.records import Begun, Decision
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.sqlite.database import scratch_database
 
+SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
+BANKS: Final = ("north_bank", "south_bank")
+# The operations that hold units at prepare, and those that credit units at commit
+HOLDS: Final = frozenset(
+    {("inventory", "reserve"), ("payment", "authorize"), ("shipping", "create")}
+)
+CREDITS: Final = {
+    ("inventory", "restock"): "returned",
+    ("inventory", "receive"): "received",
+    ("payment", "refund"): "returned",
+    ("payment", "deposit"): "received",
+}
 
-class Line(msgspec.Struct, gc=False):
-    """Units of one SKU."""
 
+class Totals(msgspec.Struct, gc=False):
+    """The fields of a `Balance` that decisions determine."""
+
+    sold: int = 0
+    returned: int = 0
+    received: int = 0
+
+
+class _Book(NamedTuple):
+    """How a service stores its balances."""
+
+    # The part of their keys before the slash
+    kind: str
+    read: Callable[[Any], Balance]
+    # The service's own words for the fields of `Totals`
+    totals: tuple[str, str, str]
+    # The invariant that a missing balance breaks
+    missing: Invariant = Invariant.CONSERVED
+
+
+def _bank_balance(account: Mapping[str, Any]) -> Balance:
+    names = ("balance", "held", "sent", "received", "opened")
+    return Balance._make(account[f"{name}_minor"] for name in names)
+
+
+_BOOKS: Final = {
+    "inventory": _Book("sku", Balance._make, ("units sold", "units returned", "units received")),
+    "payment": _Book("account", Balance.of_payment, ("captured", "refunded", "deposited")),
+} | dict.fromkeys(
+    BANKS, _Book("account", _bank_balance, ("sent", "received", "opened"), Invariant.KEPT)
+)
+
+# A service, a SKU or account, a field of `Totals`, and the units that a commit adds to it
+_Moves = Iterator[tuple[str, str, str, int]]
+
+
+class _Line(msgspec.Struct, gc=False):
     sku: str
     quantity: int
     unit_price_minor: float = 0
 
 
-class Deposit(msgspec.Struct, gc=False):
-    """A deposit into one account."""
-
+class _Deposit(msgspec.Struct, gc=False):
     account: str
     amount_minor: int
 
 
-class OrderInput(msgspec.Struct):
-    """The input fields of `place_order` and `return_items` that determine stock and balances."""
+class _OpenBooks(msgspec.Struct):
+    stock: list[_Line] = []
+    accounts: list[_Deposit] = []
 
+    def moves(self) -> _Moves:
+        for line in self.stock:
+            yield "inventory", line.sku, "received", line.quantity
+        for deposit in self.accounts:
+            yield "payment", deposit.account, "received", deposit.amount_minor
+
+
+class _Order(msgspec.Struct):
+    total: ClassVar[str] = "sold"
     order_id: str
     customer: str
-    lines: list[Line]
+    lines: list[_Line]
     amount_minor: int
     phone: str | None = None
+    # Only a return can leave the stock unchanged
     restock: bool = True
 
+    @property
+    def units(self) -> int:
+        return sum(line.quantity for line in self.lines) if self.restock else 0
 
-class OpenBooksInput(msgspec.Struct):
-    """The input of `open_books`."""
+    def moves(self) -> _Moves:
+        yield "payment", self.customer, self.total, self.amount_minor
+        for line in self.lines if self.restock else ():
+            yield "inventory", line.sku, self.total, line.quantity
 
-    stock: list[Line] = []
-    accounts: list[Deposit] = []
+
+class _Return(_Order):
+    total: ClassVar[str] = "returned"
+
+
+class _OpenAccounts(msgspec.Struct):
+    north: list[_Deposit] = []
+    south: list[_Deposit] = []
+
+    def moves(self) -> _Moves:
+        for bank, deposits in zip(BANKS, (self.north, self.south), strict=True):
+            for deposit in deposits:
+                yield bank, deposit.account, "received", deposit.amount_minor
+
+
+class _Transfer(msgspec.Struct):
+    banks: ClassVar[tuple[str, ...]] = BANKS
+    payer: str
+    payee: str
+    amount_minor: int
+
+    def moves(self) -> _Moves:
+        yield self.banks[0], self.payer, "sold", self.amount_minor
+        yield self.banks[1], self.payee, "returned", self.amount_minor
+
+
+class _TransferBack(_Transfer):
+    banks: ClassVar[tuple[str, ...]] = BANKS[::-1]
+
+
+_Input = _OpenBooks | _Order | _OpenAccounts | _Transfer
+_SHOP_SAGAS: Final[Mapping[str, type[_Input]]] = {
+    OPEN_BOOKS: _OpenBooks,
+    PLACE_ORDER: _Order,
+    RETURN_ITEMS: _Return,
+}
+_BANK_SAGAS: Final[Mapping[str, type[_Input]]] = {
+    "open_accounts": _OpenAccounts,
+    "transfer": _Transfer,
+    "transfer_back": _TransferBack,
+}
 
 
 class Bought(msgspec.Struct, gc=False):
-    """One committed order, and what has been returned of it."""
+    """One committed order, and its returns."""
 
     customer: str
     amount_minor: int
@@ -65,596 +173,255 @@ class Bought(msgspec.Struct, gc=False):
     returned_units: int = 0
 
 
-class Stock(msgspec.Struct, gc=False):
-    """Units of one SKU."""
-
-    received: int = 0
-    sold: int = 0
-    returned: int = 0
-
-
-class Account(msgspec.Struct, gc=False):
-    """Minor units of one account."""
-
-    deposited: int = 0
-    captured: int = 0
-    refunded: int = 0
-
-
-_ORDER = msgspec.msgpack.Decoder(OrderInput)
-_OPEN_BOOKS = msgspec.msgpack.Decoder(OpenBooksInput)
-
-
-class ExpectedShop:
-    """The stock and balances that the committed transactions give.
+class Expected:
+    """The balances and orders that follow from the committed transactions.
 
     Args:
-        asked: keys whose amounts are kept.
-
-    Attributes:
-        stock: by SKU.
-        accounts: by account.
-        orders: committed orders by order id.
-        amounts: amounts of decided orders and returns, by key.
-        open_orders: order ids of open transactions, whose effects may be there or not.
-        open_skus: SKUs of open transactions.
-        open_accounts: accounts of open transactions.
-        unknown_sagas: number of transactions by name of sagas whose effects are not known here.
+        services: tell the shop from the banks. In any other app, sagas of the same names may mean
+            something else, so nothing is expected.
+        asked: the keys whose logged amounts are kept in `amounts`.
     """
 
-    def __init__(self, asked: Container[str]) -> None:
+    def __init__(self, services: Iterable[str], asked: Container[str]) -> None:
+        names = set(services)
+        self.is_bank = names >= set(BANKS)
+        self.is_shop = names >= SERVICES and not self.is_bank
+        self._sagas = _BANK_SAGAS if self.is_bank else _SHOP_SAGAS if self.is_shop else {}
         self._asked = asked
-        self.stock: defaultdict[str, Stock] = defaultdict(Stock)
-        self.accounts: defaultdict[str, Account] = defaultdict(Account)
+        self._returns: list[_Return] = []
+        # Both by service, then by SKU or account
+        self.totals = {service: defaultdict[str, Totals](Totals) for service in _BOOKS}
+        self.open_balances = {service: set[str]() for service in _BOOKS}
         self.orders: dict[str, Bought] = {}
-        self.amounts: dict[str, int] = {}
         self.open_orders: set[str] = set()
-        self.open_skus: set[str] = set()
-        self.open_accounts: set[str] = set()
-        self.unknown_sagas: Counter[str] = Counter()
-        self._returns: list[OrderInput] = []
+        self.amounts: dict[str, int] = {}
+        self.unknown_sagas: set[str] = set()
 
     def decided(self, begun: Begun, decision: Decision) -> None:
-        """Apply a decision; see `read_log`."""
-        if begun.saga in (PLACE_ORDER, RETURN_ITEMS):
-            data = _order_of(begun)
-            if begun.key in self._asked:
-                self.amounts[begun.key] = data.amount_minor
-            if decision is Decision.COMMIT:
-                self._enter(begun.saga, data)
-        elif begun.saga == OPEN_BOOKS:
-            if decision is Decision.COMMIT:
-                self._open(_OPEN_BOOKS.decode(begun.input))
-        elif begun.saga:
+        data = self._input(begun)
+        if data is None:
             # A key that was cancelled before its submit arrived has no saga
-            self.unknown_sagas[begun.saga] += 1
+            self.unknown_sagas |= {begun.saga} - {""}
+            return
+        if begun.key in self._asked and isinstance(data, _Order | _Transfer):
+            self.amounts[begun.key] = data.amount_minor
+        if decision is not Decision.COMMIT:
+            return
+        for service, name, total, units in data.moves():
+            totals = self.totals[service][name]
+            setattr(totals, total, getattr(totals, total) + units)
+        if isinstance(data, _Return):
+            self._returns.append(data)
+        elif isinstance(data, _Order):
+            bought = Bought(data.customer, data.amount_minor, data.units, bool(data.phone), times=0)
+            self.orders.setdefault(data.order_id, bought).times += 1
 
-    def close(self, open_ones: Iterable[Begun]) -> None:
-        """Note what open transactions touch; apply the returns, since all orders are known now."""
-        for begun in open_ones:
-            self._note_open(begun)
-        for data in self._returns:
-            order = self.orders.get(data.order_id)
-            if order is not None:
-                order.refunded_minor += data.amount_minor
-                order.returned_units += (
-                    sum(line.quantity for line in data.lines) if data.restock else 0
-                )
+    def close(self, still_open: Iterable[Begun]) -> None:
+        """Note the open transactions, and apply the returns now that all orders are known."""
+        for begun in still_open:
+            if (data := self._input(begun)) is None:
+                continue
+            for service, name, _, _ in data.moves():
+                self.open_balances[service].add(name)
+            if isinstance(data, _Order):
+                self.open_orders.add(data.order_id)
+        for returned in self._returns:
+            if order := self.orders.get(returned.order_id):
+                order.refunded_minor += returned.amount_minor
+                order.returned_units += returned.units
         self._returns.clear()
 
-    def _enter(self, saga: str, data: OrderInput) -> None:
-        account = self.accounts[data.customer]
-        if saga == RETURN_ITEMS:
-            account.refunded += data.amount_minor
-            for line in data.lines if data.restock else ():
-                self.stock[line.sku].returned += line.quantity
-            self._returns.append(data)
-            return
-        account.captured += data.amount_minor
-        units = 0
-        for line in data.lines:
-            self.stock[line.sku].sold += line.quantity
-            units += line.quantity
-        order = self.orders.get(data.order_id)
-        if order is None:
-            self.orders[data.order_id] = Bought(
-                data.customer, data.amount_minor, units, bool(data.phone)
-            )
-        else:
-            order.times += 1
-
-    def _open(self, data: OpenBooksInput) -> None:
-        for line in data.stock:
-            self.stock[line.sku].received += line.quantity
-        for deposit in data.accounts:
-            self.accounts[deposit.account].deposited += deposit.amount_minor
-
-    def _note_open(self, begun: Begun) -> None:
-        if begun.saga in (PLACE_ORDER, RETURN_ITEMS):
-            data = _order_of(begun)
-            self.open_orders.add(data.order_id)
-            self.open_accounts.add(data.customer)
-            self.open_skus.update(line.sku for line in data.lines)
-        elif begun.saga == OPEN_BOOKS:
-            shop = _OPEN_BOOKS.decode(begun.input)
-            self.open_skus.update(line.sku for line in shop.stock)
-            self.open_accounts.update(deposit.account for deposit in shop.accounts)
+    def _input(self, begun: Begun) -> _Input | None:
+        if begun.saga not in self._sagas:
+            return None
+        data: _Input = msgspec.msgpack.decode(begun.input, type=self._sagas[begun.saga])
+        # Since the sagas' second version, a line may be a discount or a fee instead of goods
+        if isinstance(data, _Order) and begun.version > 1:
+            data.lines = [
+                line for line in data.lines if line.unit_price_minor >= 0 and line.sku not in FEES
+            ]
+        return data
 
 
-def _order_of(begun: Begun) -> OrderInput:
-    """Return an order or a return with its lines of goods only.
-
-    In the first version of their sagas, all lines were goods.
-    """
-    data = _ORDER.decode(begun.input)
-    if begun.version > 1:
-        data.lines = [
-            line for line in data.lines if line.unit_price_minor >= 0 and line.sku not in FEES
-        ]
-    return data
-
-
-def check_asked(
-    claims: Mapping[str, Claims],
-    amounts: Mapping[str, int],
-    found: Transactions,
-    report: CheckReport,
+def check_amounts(
+    claims: Mapping[str, Claims], expected: Expected, found: Transactions, report: CheckReport
 ) -> None:
-    """Check K: the log has the amount that the client asked for."""
+    """Check that the log has each client's amount (K), and no order is paid twice (P)."""
     for key, claim in claims.items():
-        asked = claim.asked.get("amount_minor")
-        if asked is not None and key in amounts and key in found.by_key:
-            report.equal(Invariant.KEPT, key, "the amount that was logged", amounts[key], asked)
-
-
-def check_sold(shop: ExpectedShop, report: CheckReport) -> None:
-    """Check C and P: no order is sold or refunded twice."""
-    for order_id, order in shop.orders.items():
+        asked, logged = claim.asked.get("amount_minor"), expected.amounts.get(key)
+        if asked is not None and logged is not None and key in found.by_key:
+            report.equal(Invariant.KEPT, key, "the amount that was logged", logged, asked)
+    for order_id, order in expected.orders.items():
         if order.times > 1:
-            report.add(
-                Invariant.PAID,
-                order_id,
-                f"it was committed {order.times} times",
-                weight=order.times,
-            )
-        if order.refunded_minor > order.amount_minor:
+            text = f"it was committed {order.times} times"
+            report.add(Invariant.PAID, order_id, text, weight=order.times)
+        if (excess := order.refunded_minor - order.amount_minor) > 0:
             text = f"{order.refunded_minor} minor units were refunded of {order.amount_minor}"
-            report.add(
-                Invariant.PAID, order_id, text, weight=order.refunded_minor - order.amount_minor
-            )
+            report.add(Invariant.PAID, order_id, text, weight=excess)
 
 
-SERVICES = frozenset({"inventory", "payment", "shipping", "notification"})
-
-
-def check_shop(shop: ExpectedShop, ledgers: Mapping[str, LedgerView], report: CheckReport) -> None:
-    """Check the states of all four services.
-
-    Args:
-        shop: the expected stock and balances; closed.
-        ledgers: by service.
-        report: gets what differs.
-    """
-    if not ledgers.keys() >= SERVICES:
+def check_states(
+    expected: Expected, ledgers: Mapping[str, LedgerView], report: CheckReport
+) -> None:
+    """Compare the services' final states with the closed `expected` (C, O, P, X, K, A and H)."""
+    states = _StateCheck(expected, report)
+    if expected.is_bank:
+        money = sum(states.check(bank, ledgers[bank].state()) for bank in BANKS)
+        if not any(expected.open_balances.values()):
+            opened = sum(one.received for bank in BANKS for one in expected.totals[bank].values())
+            report.equal(Invariant.CONSERVED, "all accounts", "money of both banks", money, opened)
+        report.counts["accounts"] = states.kinds["account"]
+    elif not expected.is_shop:
         report.left_out.append("stock and money: the app is not the shop")
-        return
-    if shop.unknown_sagas:
-        names = ", ".join(sorted(shop.unknown_sagas))
+    elif expected.unknown_sagas:
+        names = ", ".join(sorted(expected.unknown_sagas))
         report.left_out.append(
             f"stock and money against the decisions: the effects of the sagas {names} are not known"
         )
-        return
-    _Inventory(shop, report).check(ledgers["inventory"].state())
-    _Payment(shop, report).check(ledgers["payment"].state())
-    _Shipping(shop, report).check(ledgers["shipping"].state())
-    _Notification(shop, report).check(ledgers["notification"].state())
-    report.counts["orders_committed"] = len(shop.orders)
+    else:
+        for service in _NO_EFFECT:
+            states.check(service, ledgers[service].state())
+        report.counts["messages"] = states.kinds["outbox"]
+        report.counts["orders_committed"] = len(expected.orders)
 
 
-class _State:
-    """Checks one service's state in one pass; expected effects that are missing come last."""
-
-    def __init__(self, shop: ExpectedShop, report: CheckReport) -> None:
-        self._shop, self._report = shop, report
-
-    def _unexpected(self, what: str, order_id: str) -> None:
-        """Report an effect without a committed order."""
-        if order_id not in self._shop.open_orders:
-            self._report.add(
-                Invariant.KEPT, order_id, f"{what}, but no order of that id has committed"
-            )
-
-    def _missing(self, what: str, seen: set[str]) -> None:
-        """Report committed orders without their effect."""
-        for order_id in self._shop.orders.keys() - seen - self._shop.open_orders:
-            self._report.add(Invariant.ATOMIC, order_id, f"it has committed, but {what}")
-
-    def _held(self, about: str, what: str, amount: int, *, is_open: bool) -> None:
-        if amount < 0:
-            self._report.add(Invariant.CONSERVED, about, f"{what} is {amount}", weight=-amount)
-        if amount and not is_open:
-            self._report.add(
-                Invariant.NO_ORPHAN,
-                about,
-                f"{what} is {amount}, but no transaction of it is open",
-                weight=abs(amount),
-            )
+# How to report a committed order that has no effect at a service
+_NO_EFFECT: Final = {
+    "inventory": "inventory has no record of it",
+    "payment": "payment has no record of it",
+    "shipping": "nothing was shipped",
+    "notification": "its customer got no message",
+}
 
 
-class _Inventory(_State):
-    def check(self, state: Mapping[str, Any]) -> None:
-        shop, seen, skus = self._shop, set(), set()
-        for key, value in state.items():
+class _StateCheck:
+    def __init__(self, expected: Expected, report: CheckReport) -> None:
+        self._expected, self._report = expected, report
+        self._orders, self._open = expected.orders, expected.open_orders
+        # The number of keys seen, by their part before the slash
+        self.kinds: Counter[str] = Counter()
+        # Each returns whether the record is the effect that a committed order must have
+        self._order_checks: dict[str, Callable[[str, Any], bool]] = {
+            "order": self._stock,
+            "payment": self._payment,
+            "shipment": self._shipment,
+        }
+
+    def check(self, service: str, state: Mapping[str, Any]) -> int:
+        """Check one service's state in one pass; return the sum of its balances."""
+        book, on_hand = _BOOKS.get(service), 0
+        balances, orders = set(), set()
+        for key, record in state.items():
             kind, _, name = key.partition("/")
-            if kind == "sku":
-                skus.add(name)
-                self._sku(name, value)
-            elif kind == "order":
-                seen.add(name)
-                self._order(name, value)
-        self._missing("inventory has no record of it", seen)
-        for sku in shop.stock.keys() - skus - shop.open_skus:
-            self._report.add(
-                Invariant.CONSERVED,
-                sku,
-                f"inventory does not know it, the decisions give {shop.stock[sku]}",
-            )
+            self.kinds[kind] += 1
+            if book is not None and kind == book.kind:
+                balances.add(name)
+                on_hand += self._balance(service, name, record)
+            elif kind == "outbox":
+                order_id, _, channel = name.rpartition("/")
+                if self._message(order_id, channel):
+                    orders.add(order_id)
+            elif kind in self._order_checks and self._order_checks[kind](name, record):
+                orders.add(name)
+        for order_id in self._orders.keys() - orders - self._open:
+            text = f"it has committed, but {_NO_EFFECT[service]}"
+            self._report.add(Invariant.ATOMIC, order_id, text)
+        if book is not None:
+            totals = self._expected.totals[service]
+            for name in totals.keys() - balances - self._expected.open_balances[service]:
+                text = f"{service} does not know it, but committed transactions have changed it"
+                self._report.add(book.missing, f"{service} {name}", text)
+        return on_hand
 
-    def _sku(self, sku: str, units: list[int]) -> None:
-        on_hand, reserved, sold, returned, received = units
-        expected = self._shop.stock.get(sku, Stock())
-        is_open = sku in self._shop.open_skus
-        self._report.equal(
-            Invariant.CONSERVED,
-            sku,
-            "available + held + sold - returned",
-            on_hand + sold - returned,
-            received,
-        )
-        if on_hand < reserved or on_hand < 0:
-            self._report.add(
-                Invariant.NOT_OVERSOLD,
-                sku,
-                f"{on_hand} on hand, {reserved} held",
-                weight=reserved - on_hand,
-            )
-        self._held(sku, "units held", reserved, is_open=is_open)
-        if not is_open:
-            found = {
-                "received": (received, expected.received),
-                "sold": (sold, expected.sold),
-                "returned": (returned, expected.returned),
-            }
-            for what, (have, want) in found.items():
-                self._report.equal(Invariant.CONSERVED, sku, f"units {what}", have, want)
+    def _balance(self, service: str, name: str, record: Any) -> int:
+        book, report, about = _BOOKS[service], self._report, f"{service} {name}"
+        on_hand, held, sold, returned, received = book.read(record)
+        fields = record if isinstance(record, dict) else {}
+        for field, amount in fields.items():
+            if field.endswith("_minor") and type(amount) is not int:
+                text = f"{field} is a {type(amount).__name__}: {amount}"
+                report.add(Invariant.CONSERVED, about, text)
+        report.equal(Invariant.CONSERVED, about, "the balance", on_hand, received + returned - sold)
+        if not 0 <= held <= on_hand:
+            text = f"{on_hand} on hand, {held} held"
+            report.add(Invariant.NOT_OVERSOLD, about, text, weight=abs(held - on_hand))
+        if held < 0:
+            report.add(Invariant.CONSERVED, about, f"{held} held", weight=-held)
+        if name in self._expected.open_balances[service]:
+            return on_hand
+        for what, amount in (("held", held), ("announced", fields.get("announced_minor", 0))):
+            if amount:
+                text = f"{amount} {what}, but it has no open transaction"
+                report.add(Invariant.NO_ORPHAN, about, text, weight=abs(amount))
+        totals = msgspec.structs.astuple(self._expected.totals[service].get(name, Totals()))
+        for what, stored, due in zip(book.totals, (sold, returned, received), totals, strict=True):
+            report.equal(Invariant.CONSERVED, about, what, stored, due)
+        return on_hand
 
-    def _order(self, order_id: str, record: Any) -> None:
-        order = self._shop.orders.get(order_id)
+    def _stock(self, order_id: str, record: Any) -> bool:
+        order = self._orders.get(order_id)
         if not isinstance(record, dict):
-            if order_id not in self._shop.open_orders:
-                self._report.add(
-                    Invariant.NO_ORPHAN,
-                    order_id,
-                    "its stock is held, but it has no open transaction",
-                )
-            return
-        if order is None:
-            self._unexpected("its stock is sold", order_id)
-            return
-        if order_id not in self._shop.open_orders:
-            self._report.equal(
-                Invariant.EXACTLY_ONCE,
-                order_id,
-                "units sold",
-                sum(record["sold"].values()),
-                order.units,
-            )
-            self._report.equal(
-                Invariant.EXACTLY_ONCE,
-                order_id,
-                "units returned",
-                sum(record["claimed"].values()),
-                order.returned_units,
-            )
+            self._held(order_id, "stock")
+        elif order is None:
+            self._unexpected(order_id, "its stock is sold")
+        elif order_id not in self._open:
+            equal = partial(self._report.equal, Invariant.EXACTLY_ONCE, order_id)
+            equal("units sold", sum(record["sold"].values()), order.units)
+            equal("units returned", sum(record["claimed"].values()), order.returned_units)
+        return True
 
-
-class _Payment(_State):
-    def check(self, state: Mapping[str, Any]) -> None:
-        shop, seen, accounts = self._shop, set(), set()
-        for key, value in state.items():
-            kind, _, name = key.partition("/")
-            if kind == "account":
-                accounts.add(name)
-                self._account(name, value)
-            elif kind == "payment":
-                seen.add(name)
-                self._payment(name, value)
-        self._missing("payment has no record of it", seen)
-        for name in shop.accounts.keys() - accounts - shop.open_accounts:
-            self._report.add(
-                Invariant.CONSERVED,
-                name,
-                f"payment does not know it, the decisions give {shop.accounts[name]}",
-            )
-
-    def _account(self, name: str, account: Mapping[str, Any]) -> None:
-        expected = self._shop.accounts.get(name, Account())
-        is_open = name in self._shop.open_accounts
-        balance, held = account["balance_minor"], account["held_minor"]
-        deposited, captured, refunded = (
-            account[f"{what}_minor"] for what in ("deposited", "captured", "refunded")
-        )
-        self._report.equal(
-            Invariant.CONSERVED,
-            name,
-            "credits less debits",
-            deposited + refunded - captured,
-            balance,
-        )
-        for what, amount in account.items():
-            if what.endswith("_minor") and type(amount) is not int:
-                self._report.add(
-                    Invariant.CONSERVED, name, f"{what} is a {type(amount).__name__}: {amount}"
-                )
-        if balance < held or balance < 0:
-            self._report.add(
-                Invariant.NOT_OVERSOLD,
-                name,
-                f"balance {balance}, {held} held",
-                weight=held - balance,
-            )
-        self._held(name, "money held", held, is_open=is_open)
-        if not is_open:
-            found = {
-                "deposited": (deposited, expected.deposited),
-                "captured": (captured, expected.captured),
-                "refunded": (refunded, expected.refunded),
-            }
-            for what, (have, want) in found.items():
-                self._report.equal(Invariant.CONSERVED, name, what, have, want)
-
-    def _payment(self, order_id: str, record: Mapping[str, Any]) -> None:
-        order, is_open = self._shop.orders.get(order_id), order_id in self._shop.open_orders
+    def _payment(self, order_id: str, record: Mapping[str, Any]) -> bool:
+        order, captured = self._orders.get(order_id), record["amount_minor"]
         if record["phase"] != "CAPTURED":
-            if not is_open:
-                self._report.add(
-                    Invariant.NO_ORPHAN,
-                    order_id,
-                    "its money is held, but it has no open transaction",
-                )
-            return
-        if order is None:
-            if not is_open:
-                text = (
-                    f"{record['amount_minor']} minor units are captured, "
-                    "but no order of that id has committed"
-                )
-                self._report.add(Invariant.PAID, order_id, text, weight=record["amount_minor"])
-            return
-        self._report.equal(
-            Invariant.PAID, order_id, "captured", record["amount_minor"], order.amount_minor
-        )
-        if not is_open:
-            net, price = (
-                record["amount_minor"] - record["claimed_minor"],
-                order.amount_minor - order.refunded_minor,
-            )
-            self._report.equal(Invariant.PAID, order_id, "captured less refunded", net, price)
-        if record["account"] != order.customer:
-            self._report.add(
-                Invariant.PAID, order_id, f"{record['account']} has paid for {order.customer}"
-            )
-
-
-class _Shipping(_State):
-    def check(self, state: Mapping[str, Any]) -> None:
-        seen = set()
-        for key, shipment in state.items():
-            order_id = key.partition("/")[2]
-            if shipment["phase"] == "DISPATCHED":
-                seen.add(order_id)
-                self._dispatched(order_id, shipment["units"])
-            elif order_id not in self._shop.open_orders:
-                self._report.add(
-                    Invariant.NO_ORPHAN,
-                    order_id,
-                    "its shipment is held, but it has no open transaction",
-                )
-        self._missing("nothing was shipped", seen)
-
-    def _dispatched(self, order_id: str, units: int) -> None:
-        order = self._shop.orders.get(order_id)
-        if order is None:
-            self._unexpected("a parcel was shipped", order_id)
+            self._held(order_id, "money")
+        elif order is None:
+            text = f"{captured} minor units are captured"
+            self._unexpected(order_id, text, Invariant.PAID, weight=captured)
         else:
+            equal = partial(self._report.equal, Invariant.PAID, order_id)
+            equal("captured", captured, order.amount_minor)
+            if order_id not in self._open:
+                due = order.amount_minor - order.refunded_minor
+                equal("captured less refunded", captured - record["claimed_minor"], due)
+            if record["account"] != order.customer:
+                text = f"{record['account']} has paid for {order.customer}"
+                self._report.add(Invariant.PAID, order_id, text)
+        return True
+
+    def _shipment(self, order_id: str, record: Mapping[str, Any]) -> bool:
+        order = self._orders.get(order_id)
+        if record["phase"] != "DISPATCHED":
+            self._held(order_id, "shipment")
+            return False
+        if order is None:
+            self._unexpected(order_id, "a parcel was shipped")
+        else:
+            units = record["units"]
             self._report.equal(
                 Invariant.EXACTLY_ONCE, order_id, "units shipped", units, order.units
             )
+        return True
 
+    def _message(self, order_id: str, channel: str) -> bool:
+        order = self._orders.get(order_id)
+        if order is None:
+            self._unexpected(order_id, f"its customer got a message by {channel}")
+        elif channel != "email" and not order.phone:
+            text = "an SMS was sent, but the order has no telephone number"
+            self._report.add(Invariant.EXACTLY_ONCE, order_id, text)
+        return channel == "email"
 
-class _Notification(_State):
-    def check(self, state: Mapping[str, Any]) -> None:
-        seen: set[str] = set()
-        messages = 0
-        for key in state:
-            order_id, _, channel = key.removeprefix("outbox/").rpartition("/")
-            messages += 1
-            order = self._shop.orders.get(order_id)
-            if order is None:
-                self._unexpected(f"its customer got a message by {channel}", order_id)
-            elif channel == "email":
-                seen.add(order_id)
-            elif not order.phone:
-                self._report.add(
-                    Invariant.EXACTLY_ONCE,
-                    order_id,
-                    "an SMS was sent, but the order has no telephone number",
-                )
-        self._missing("its customer got no message", seen)
-        self._report.counts["messages"] = messages
+    def _held(self, order_id: str, what: str) -> None:
+        if order_id not in self._open:
+            text = f"its {what} is held, but it has no open transaction"
+            self._report.add(Invariant.NO_ORPHAN, order_id, text)
 
-
-BANKS: Final = ("north_bank", "south_bank")
-# Payer's and payee's bank by saga
-DIRECTIONS: Final = {"transfer": BANKS, "transfer_back": BANKS[::-1]}
-OPEN_ACCOUNTS: Final = "open_accounts"
-
-
-class TransferInput(msgspec.Struct):
-    """The fields of a transfer that determine balances."""
-
-    payer: str
-    payee: str
-    amount_minor: int
-
-
-class OpeningLine(msgspec.Struct, gc=False):
-    """A deposit into one account."""
-
-    account: str
-    amount_minor: int
-
-
-class OpeningInput(msgspec.Struct):
-    """The input of `open_accounts`."""
-
-    north: list[OpeningLine] = []
-    south: list[OpeningLine] = []
-
-
-class BankAccount(msgspec.Struct, gc=False):
-    """Minor units of one account."""
-
-    opened: int = 0
-    sent: int = 0
-    received: int = 0
-
-
-# Bank and account
-Name = tuple[str, str]
-_TRANSFER = msgspec.msgpack.Decoder(TransferInput)
-_OPENING = msgspec.msgpack.Decoder(OpeningInput)
-
-
-class ExpectedBank:
-    """The balances that the committed transactions give.
-
-    Args:
-        asked: keys whose amounts are kept.
-
-    Attributes:
-        accounts: by bank and name.
-        amounts: amounts of decided transfers, by key.
-        open_accounts: accounts that open transactions touch.
-        used: whether there was any transaction of the bank.
-    """
-
-    def __init__(self, asked: Container[str]) -> None:
-        self._asked = asked
-        self.accounts: defaultdict[Name, BankAccount] = defaultdict(BankAccount)
-        self.amounts: dict[str, int] = {}
-        self.open_accounts: set[Name] = set()
-        self.used = False
-
-    def decided(self, begun: Begun, decision: Decision) -> None:
-        """Apply a decision; see `read_log`."""
-        banks = DIRECTIONS.get(begun.saga)
-        if banks is not None:
-            self.used = True
-            data = _TRANSFER.decode(begun.input)
-            if begun.key in self._asked:
-                self.amounts[begun.key] = data.amount_minor
-            if decision is Decision.COMMIT:
-                self.accounts[banks[0], data.payer].sent += data.amount_minor
-                self.accounts[banks[1], data.payee].received += data.amount_minor
-        elif begun.saga == OPEN_ACCOUNTS and decision is Decision.COMMIT:
-            self.used = True
-            data_in = _OPENING.decode(begun.input)
-            for bank, lines in zip(BANKS, (data_in.north, data_in.south), strict=True):
-                for line in lines:
-                    self.accounts[bank, line.account].opened += line.amount_minor
-
-    def close(self, open_ones: Iterable[Begun]) -> None:
-        """Note the accounts that open transactions touch."""
-        for begun in open_ones:
-            banks = DIRECTIONS.get(begun.saga)
-            if banks is not None:
-                data = _TRANSFER.decode(begun.input)
-                self.open_accounts |= {(banks[0], data.payer), (banks[1], data.payee)}
-            elif begun.saga == OPEN_ACCOUNTS:
-                opening = _OPENING.decode(begun.input)
-                for bank, lines in zip(BANKS, (opening.north, opening.south), strict=True):
-                    self.open_accounts |= {(bank, line.account) for line in lines}
-
-
-def check_bank(
-    balances: ExpectedBank, ledgers: Mapping[str, LedgerView], report: CheckReport
-) -> None:
-    """Check the accounts of both banks.
-
-    Args:
-        balances: the expected balances; closed.
-        ledgers: by service.
-        report: gets what differs (C), is overdrawn (O), held without an open transaction (H), or
-            unknown (K).
-    """
-    balance = 0
-    seen: set[Name] = set()
-    for bank in BANKS:
-        for key, account in ledgers[bank].state().items():
-            name = (bank, key.removeprefix("account/"))
-            seen.add(name)
-            balance += account["balance_minor"]
-            _check_account(name, account, balances, report)
-    for bank, account in balances.accounts.keys() - seen - balances.open_accounts:
-        report.add(
-            Invariant.KEPT,
-            f"{bank} {account}",
-            "committed transactions moved its money, but the bank does not know it",
-        )
-    if not balances.open_accounts:
-        opened = sum(account.opened for account in balances.accounts.values())
-        report.equal(Invariant.CONSERVED, "all accounts", "money of both banks", balance, opened)
-    report.counts["accounts"] = len(seen)
-
-
-def _check_account(
-    name: Name, account: Mapping[str, Any], balances: ExpectedBank, report: CheckReport
-) -> None:
-    about = " ".join(name)
-    balance, held, announced = (
-        account["balance_minor"],
-        account["held_minor"],
-        account["announced_minor"],
-    )
-    if not 0 <= held <= balance:
-        report.add(
-            Invariant.NOT_OVERSOLD,
-            about,
-            f"a balance of {balance}, {held} of it held",
-            weight=abs(held - balance),
-        )
-    if name in balances.open_accounts:
-        return
-    expected = balances.accounts.get(name, BankAccount())
-    for what in ("opened", "sent", "received"):
-        report.equal(
-            Invariant.CONSERVED,
-            about,
-            f"minor units {what}",
-            account[f"{what}_minor"],
-            getattr(expected, what),
-        )
-    report.equal(
-        Invariant.CONSERVED,
-        about,
-        "balance",
-        balance,
-        expected.opened + expected.received - expected.sent,
-    )
-    if held or announced:
-        text = f"{held} held and {announced} announced, but no transaction of it is open"
-        report.add(Invariant.NO_ORPHAN, about, text, weight=held + announced)
+    def _unexpected(
+        self, order_id: str, effect: str, invariant: Invariant = Invariant.KEPT, weight: int = 1
+    ) -> None:
+        if order_id not in self._open:
+            text = f"{effect}, but no order of that id has committed"
+            self._report.add(invariant, order_id, text, weight=weight)
 
 
 _CHUNK: Final = 20_000
@@ -685,9 +452,14 @@ _HELD_STATES: Final = frozenset({"PREPARED", "COMMITTED", "ROLLED_BACK"})
 
 
 class NeverNegativeCheck:
-    """Collects what every row took and gave, then checks it; a `RowCheck`.
+    """Checks O: the available units, rebuilt over time from the rows, are never negative.
 
-    The moves are in a temporary database, not in memory.
+    A row has the milliseconds at which it was prepared and finished. The batch that wrote it was
+    one local transaction, and all its rows have the same times. So the state at the end of each
+    millisecond existed, and only these states are checked. Within a millisecond the order is
+    unknown: the amount that a refusal reports must lie between the extremes.
+
+    The moves are kept in a temporary database, not in memory.
     """
 
     def __init__(self, report: CheckReport) -> None:
@@ -697,10 +469,10 @@ class NeverNegativeCheck:
         self._moves: list[tuple[str, int, int]] = []
 
     def row(self, service: str, row: LedgerRow) -> None:
-        """See `RowCheck.row`."""
-        moving = _MOVES.get((service, row.operation))
+        operation = service, row.operation
+        changes_balances = service in _BOOKS and (operation in HOLDS or operation in CREDITS)
         # A tombstone has no request
-        if moving is None or not isinstance(row.request, dict):
+        if not changes_balances or not isinstance(row.request, dict):
             return
         if row.state == "REFUSED":
             seen = [
@@ -708,7 +480,7 @@ class NeverNegativeCheck:
                 for name, units in _seen(service, row)
             ]
             self._database.executemany("INSERT INTO seen VALUES (?, ?, ?, ?)", seen)
-        elif moving:
+        elif operation in HOLDS:
             self._take(service, row)
         elif row.state == "COMMITTED":
             self._moves += [
@@ -775,17 +547,6 @@ class NeverNegativeCheck:
         self._moves.clear()
 
 
-# True: it takes when prepared; False: it gives when committed
-_MOVES: Final = {
-    ("inventory", "reserve"): True,
-    ("inventory", "restock"): False,
-    ("inventory", "receive"): False,
-    ("payment", "authorize"): True,
-    ("payment", "refund"): False,
-    ("payment", "deposit"): False,
-}
-
-
 def units_of(service: str, row: LedgerRow) -> Iterator[tuple[str, int]]:
     """Yield units by SKU, or minor units by account, of one row of inventory or payment.
 
@@ -814,14 +575,9 @@ def _seen(service: str, row: LedgerRow) -> Iterator[tuple[str, int]]:
 
 
 def _available(ledgers: Mapping[str, LedgerView]) -> Iterator[tuple[str, int]]:
-    if "inventory" in ledgers:
-        for key, value in ledgers["inventory"].state().items():
-            if key.startswith("sku/"):
-                yield f"inventory {key.removeprefix('sku/')}", value[0] - value[1]
-    if "payment" in ledgers:
-        for key, value in ledgers["payment"].state().items():
-            if key.startswith("account/"):
-                yield (
-                    f"payment {key.removeprefix('account/')}",
-                    value["balance_minor"] - value["held_minor"],
-                )
+    for service in ("inventory", "payment"):
+        for key, record in ledgers[service].state().items() if service in ledgers else ():
+            kind, _, name = key.partition("/")
+            if kind == _BOOKS[service].kind:
+                balance = _BOOKS[service].read(record)
+                yield f"{service} {name}", balance.on_hand - balance.held

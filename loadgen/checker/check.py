@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from raytx.loadgen.checker.balances import (
-    BANKS,
-    SERVICES,
-    ExpectedBank,
-    ExpectedShop,
-    NeverNegativeCheck,
-    check_asked,
-    check_bank,
-    check_shop,
-    check_sold,
-)
+from raytx.loadgen.checker.balances import Expected, NeverNegativeCheck, check_amounts, check_states
 from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, walk_rows
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
-from raytx.loadgen.checker.log_records import Transactions, check_epochs, read_log
+from raytx.loadgen.checker.log_records import check_epochs, read_log
 from raytx.loadgen.checker.replay import NO_STATES, StateBefore, check_replay
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.snapshots import Stores, open_stores
@@ -35,7 +26,6 @@ from raytx.loadgen.checker.thresholds import (
 from raytx.loadgen.clients.history import History
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.audit_rules import Check
-from raytx.orchestrator.core.records import Begun, Decision
 from raytx.orchestrator.runtime.app import App
 
 LIMITS_DEFAULT: Final = Limits()
@@ -107,16 +97,11 @@ def check_stores(
     """
     report.counts["recoveries"] += len(history.noted(RECOVERED))
     asked = {operation.key for operation in history.operations if operation.asked}
-    expected = ExpectedBank(asked) if stores.ledgers.keys() >= set(BANKS) else ExpectedShop(asked)
-    # In other apps, sagas of the same name may mean something else
-    known = isinstance(expected, ExpectedBank) or stores.ledgers.keys() >= SERVICES
-    found = read_log(stores, report, expected.decided if known else _ignore)
-    expected.close(found.open.values() if known else ())
+    expected = Expected(stores.ledgers, asked)
+    found = read_log(stores, report, expected.decided)
+    expected.close(found.open.values())
     check_epochs(stores.log, stores.ledgers, report)
-    claims = check_answers(history, found, report)
-    check_asked(claims, expected.amounts, found, report)
-    if isinstance(expected, ExpectedShop):
-        check_sold(expected, report)
+    check_amounts(check_answers(history, found, report), expected, found, report)
     check_liveness(history, found, limits.settle_ms, report)
     prefixes = NeverNegativeCheck(report)
     decisions = DecisionCheck(found, stores.log.watermark_ms, report, clock_ms=limits.clock_ms)
@@ -125,44 +110,22 @@ def check_stores(
     prefixes.finish(stores.ledgers)
     versions.finish([name for name, ledger in stores.ledgers.items() if ledger.purged()])
     check_reads(history.reads, found, report)
-    _check_states(stores, expected, found, report)
+    if found.whole:
+        check_states(expected, stores.ledgers, report)
+    else:
+        report.left_out.append(
+            "stock and money against the decisions: the oldest were purged from the log"
+        )
     check_replay(app, stores.ledgers, limits.replay_rows_max, report, earlier)
 
 
 def add_audit(audited: AuditReport, report: CheckReport) -> None:
     """Report what the audit found under the matching invariants."""
-    seen = dict.fromkeys(Check, 0)
+    shown = Counter(violation.check for violation in audited.examples)
     for violation in audited.examples:
-        seen[violation.check] += 1
-        report.add(
-            _OF_AUDIT[violation.check],
-            violation.transaction,
-            f"audit, {violation.check}: {violation.text}",
-        )
-    for check_name, count in audited.by_check.items():
-        rest = count - seen[Check(check_name)]
-        if rest > 0:
-            report.add(
-                _OF_AUDIT[Check(check_name)],
-                "",
-                f"audit, {check_name}: and {rest} more",
-                times=rest,
-            )
+        text = f"audit, {violation.check}: {violation.text}"
+        report.add(_OF_AUDIT[violation.check], violation.transaction, text)
+    for name, count in audited.by_check.items():
+        if (rest := count - shown[Check(name)]) > 0:
+            report.add(_OF_AUDIT[Check(name)], "", f"audit, {name}: and {rest} more", times=rest)
     report.left_out += [f"audit: {text}" for text in audited.left_out]
-
-
-def _check_states(
-    stores: Stores, expected: ExpectedShop | ExpectedBank, found: Transactions, report: CheckReport
-) -> None:
-    if not found.whole:
-        report.left_out.append(
-            "stock and money against the decisions: the oldest were purged from the log"
-        )
-    elif isinstance(expected, ExpectedBank):
-        check_bank(expected, stores.ledgers, report)
-    else:
-        check_shop(expected, stores.ledgers, report)
-
-
-def _ignore(_begun: Begun, _decision: Decision) -> None:
-    """Ignore the decision: the balances of this app are not checked."""

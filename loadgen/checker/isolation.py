@@ -20,35 +20,27 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.loadgen.checker.balances import units_of
+from raytx.loadgen.checker.balances import CREDITS, HOLDS, units_of
 from raytx.loadgen.checker.log_records import Logged, Transactions
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.clients.history import Read
-from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED
+from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.runtime.participant import LedgerRow
 
 # Phase of an order that was held and is absent again
 _RELEASED = "RELEASED"
-_FIELDS: Final = ("on_hand", "held", "sold", "returned", "received")
-# Changes of these fields for one unit, by transition
+_FIELDS: Final = Balance._fields
+# How each transition of one unit changes these fields
 _HOLD, _SELL, _RELEASE = (0, 1, 0, 0, 0), (-1, -1, 1, 0, 0), (0, -1, 0, 0, 0)
-_RETURN, _RECEIVE = (1, 0, 0, 1, 0), (1, 0, 0, 0, 1)
-_HOLDS: Final = frozenset(
-    {("inventory", "reserve"), ("payment", "authorize"), ("shipping", "create")}
-)
-_GIVES: Final = {
-    ("inventory", "restock"): _RETURN,
-    ("inventory", "receive"): _RECEIVE,
-    ("payment", "refund"): _RETURN,
-    ("payment", "deposit"): _RECEIVE,
-}
+_CREDIT: Final = {"returned": (1, 0, 0, 1, 0), "received": (1, 0, 0, 0, 1)}
 # Balances, or the phase of an order
 Value = tuple[int, ...] | str
 
@@ -87,81 +79,49 @@ def orders_by_id(found: Transactions) -> dict[str, Logged]:
 
 
 def _check_balances(read: Read, report: CheckReport) -> None:
-    held: dict[str, int] = {}
+    held: Counter[str] = Counter()
     for by_name in read.held.values():
-        for name, amount in by_name.items():
-            held[name] = held.get(name, 0) + amount
-    for name, balances in read.books.items():
-        about = f"{read.service} {name}"
-        needed, shown = held.get(name, 0), balances["held"]
-        if shown != needed:
-            what = "shows as available" if shown < needed else "is kept from everybody"
-            text = f"prepared steps hold {needed}, the record shows {shown}: the difference {what}"
-            report.add(Invariant.ISOLATED, about, text, weight=abs(shown - needed))
-        if balances["on_hand"] < shown:
-            report.add(
-                Invariant.ISOLATED,
-                about,
-                f"{balances['on_hand'] - shown} available",
-                weight=shown - balances["on_hand"],
-            )
-        if balances["on_hand"] + balances["sold"] != balances["received"] + balances["returned"]:
-            report.add(
-                Invariant.ISOLATED, about, f"a reader saw numbers that do not add up: {balances}"
-            )
+        held.update(by_name)
+    for name, values in read.books.items():
+        seen = Balance(**values)
+        violated = partial(report.add, Invariant.ISOLATED, f"{read.service} {name}")
+        if seen.held != held[name]:
+            what = "shows as available" if seen.held < held[name] else "is kept from everybody"
+            text = f"prepared steps hold {held[name]}, the record shows {seen.held}"
+            violated(f"{text}: the difference {what}", weight=abs(seen.held - held[name]))
+        if seen.on_hand < seen.held:
+            violated(f"{seen.on_hand - seen.held} available", weight=seen.held - seen.on_hand)
+        if seen.on_hand + seen.sold != seen.received + seen.returned:
+            violated(f"a reader saw numbers that do not add up: {values}")
 
 
 def _check_holders(read: Read, found: Transactions, report: CheckReport) -> None:
     for transaction in read.held:
         logged = found.by_id.get(transaction)
+        violated = partial(report.add, Invariant.ISOLATED, transaction)
         if logged is None:
-            report.add(
-                Invariant.ISOLATED,
-                transaction,
-                f"it was seen holding at {read.service}, but the log does not know it",
-            )
+            violated(f"it was seen holding at {read.service}, but the log does not know it")
         elif read.phases.get(logged.business_key, HELD) != HELD:
             shown = read.phases[logged.business_key] or "absent"
-            report.add(
-                Invariant.ISOLATED,
-                transaction,
-                f"it held for order {logged.business_key}, which was shown as {shown}",
-            )
+            violated(f"it held for order {logged.business_key}, which was shown as {shown}")
 
 
 def _check_phase(
     read: Read, order: str, before: str | None, logged: Logged | None, report: CheckReport
 ) -> None:
-    phase = read.phases[order]
+    phase, service = read.phases[order], read.service
+    violated = partial(report.add, Invariant.ISOLATED, order)
     if logged is None:
-        report.add(
-            Invariant.ISOLATED,
-            order,
-            f"it was seen {phase or 'absent'} at {read.service}, but the log does not know it",
-        )
+        violated(f"it was seen {phase or 'absent'} at {service}, but the log does not know it")
         return
     if phase == SETTLED and logged.aborted:
-        report.add(
-            Invariant.ISOLATED,
-            order,
-            f"a reader saw it settled at {read.service}, but it is {logged}",
-        )
+        violated(f"a reader saw it settled at {service}, but it is {logged}")
     if before == SETTLED and phase != SETTLED:
-        report.add(
-            Invariant.ISOLATED,
-            order,
-            f"it was seen settled at {read.service}, then {phase or 'released'}",
-        )
+        violated(f"it was seen settled at {service}, then {phase or 'released'}")
     if before == HELD and phase == ABSENT and not logged.aborted:
-        report.add(
-            Invariant.ISOLATED,
-            order,
-            f"a reader saw it released at {read.service}, but it is {logged}",
-        )
+        violated(f"a reader saw it released at {service}, but it is {logged}")
     if before == _RELEASED and phase != ABSENT:
-        report.add(
-            Invariant.ISOLATED, order, f"it was released at {read.service}, then seen {phase}"
-        )
+        violated(f"it was released at {service}, then seen {phase}")
 
 
 class VersionCheck:
@@ -189,21 +149,15 @@ class VersionCheck:
             or not isinstance(row.request, dict)
         ):
             return
-        if (service, row.operation) in _HOLDS:
+        if (service, row.operation) in HOLDS:
             order = f"order {row.request['order_id']}"
             self._move(service, row, _HOLD, order, HELD, last=False)
-            if row.state != "PREPARED":
-                settled = row.state == "COMMITTED"
-                self._move(
-                    service,
-                    row,
-                    _SELL if settled else _RELEASE,
-                    order,
-                    SETTLED if settled else ABSENT,
-                    last=True,
-                )
-        elif row.state == "COMMITTED" and (service, row.operation) in _GIVES:
-            self._move(service, row, _GIVES[service, row.operation], "", "", last=True)
+            if row.state == "COMMITTED":
+                self._move(service, row, _SELL, order, SETTLED, last=True)
+            elif row.state != "PREPARED":
+                self._move(service, row, _RELEASE, order, ABSENT, last=True)
+        elif row.state == "COMMITTED" and (service, row.operation) in CREDITS:
+            self._move(service, row, _CREDIT[CREDITS[service, row.operation]], "", "", last=True)
 
     def finish(self, purged: Collection[str]) -> None:
         """Check the reads of every service, except those whose rows were purged."""
@@ -428,10 +382,12 @@ Edges = dict[str, dict[str, Edge]]
 
 
 def find_anomalies(transactions: Iterable[Transaction]) -> list[Found]:
-    """Return all wrong reads, and up to ten cycles, of a history.
+    """Return all wrong reads of a history, and up to ten cycles of dependencies.
 
-    Args:
-        transactions: all of them, in any order; no version builds on what an aborted one wrote.
+    After Adya's definitions and Elle: every key has an order of versions. The writer of a version
+    depends on the writer of the one before (ww), a reader depends on the version's writer (wr), and
+    a transaction that overwrites a version depends on its readers (rw). A cycle means that no
+    serial order explains the history. No version builds on an aborted write.
     """
     by_name = {one.name: one for one in transactions}
     writers = _writers_by_version(by_name.values())

@@ -4,56 +4,42 @@ from __future__ import annotations
 
 from collections import Counter
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Self
 
 import msgspec
-from rich.console import Group
+from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
 
 class Invariant(StrEnum):
-    """What is checked, the worst first."""
+    """The invariants by their letters, the most severe first."""
 
-    ATOMIC = "A"
-    DECIDED = "D"
-    KEPT = "K"
-    CONSERVED = "C"
-    NOT_OVERSOLD = "O"
-    PAID = "P"
-    EXACTLY_ONCE = "X"
-    LEGAL = "M"
-    ISOLATED = "I"
-    ACYCLIC = "G"
-    NO_ORPHAN = "H"
-    LIVE = "L"
-    FENCED = "F"
-    REPLAYED = "R"
-    BOUNDED = "B"
-    ENOUGH = "N"
+    meaning: str
+
+    ATOMIC = "A", "final states agree with each other and with the logged decision"
+    DECIDED = "D", "a transaction has one decision, ever"
+    KEPT = "K", "every acknowledged outcome is in the log; an abort left no effect"
+    CONSERVED = "C", "stock and money are conserved, in integers"
+    NOT_OVERSOLD = "O", "nothing is below zero at any point of a ledger"
+    PAID = "P", "an order is captured at most once, and only if it committed, less its refunds"
+    EXACTLY_ONCE = "X", "effects are unique; an unknown request applied once or not at all"
+    LEGAL = "M", "all state transitions are legal"
+    ISOLATED = "I", "no reader saw held goods or money as available, or an aborted order sold"
+    ACYCLIC = "G", "no cycle of dependencies between a service's transitions and its readers"
+    NO_ORPHAN = "H", "nothing is held without an open transaction"
+    LIVE = "L", "every transaction ended within the time limit after the last fault"
+    FENCED = "F", "epochs only rise"
+    REPLAYED = "R", "the state equals a replay of the ledger"
+    BOUNDED = "B", "memory, queues and files are within their caps"
+    ENOUGH = "N", "the run had enough commits, aborts, recoveries, duplicates and reads"
+
+    def __new__(cls, letter: str, meaning: str = "") -> Self:
+        invariant = str.__new__(cls, letter)
+        invariant._value_, invariant.meaning = letter, meaning
+        return invariant
 
 
-MEANINGS: Final = {
-    Invariant.ATOMIC: "final states agree with each other and with the logged decision",
-    Invariant.DECIDED: "a transaction has one decision, ever",
-    Invariant.KEPT: "what a client was acknowledged is in the log; an aborted one left no effect",
-    Invariant.CONSERVED: "stock and money are conserved, in integers",
-    Invariant.NOT_OVERSOLD: "nothing is below zero at any point of a ledger",
-    Invariant.PAID: "an order is captured at most once, and only if it committed, less its refunds",
-    Invariant.EXACTLY_ONCE: "effects are unique; an unknown request applied once or not at all",
-    Invariant.LEGAL: "all state transitions are legal",
-    Invariant.ISOLATED: "no reader saw held goods or money as available, or an aborted order sold",
-    Invariant.ACYCLIC: "no cycle of dependencies between a service's transitions and its readers",
-    Invariant.NO_ORPHAN: "nothing is held without an open transaction",
-    Invariant.LIVE: "every transaction ended within some seconds after the last fault",
-    Invariant.FENCED: "epochs only rise",
-    Invariant.REPLAYED: "the state equals a replay of the ledger",
-    Invariant.BOUNDED: "memory, queues and files are within their caps",
-    Invariant.ENOUGH: "the run contained enough of what it must contain",
-}
 _SEVERITY: Final = {invariant: rank for rank, invariant in enumerate(Invariant)}
 
 
@@ -179,7 +165,7 @@ class CheckReport(msgspec.Struct):
             found = self.findings[invariant]
             first = escape(str(found.first))
             worst = "" if found.worst is found.first else escape(str(found.worst))
-            table.add_row(invariant.value, MEANINGS[invariant], f"{found.count:,}", first, worst)
+            table.add_row(invariant.value, invariant.meaning, f"{found.count:,}", first, worst)
         return Group(
             f"[bold red]history BROKEN[/bold red]: {self.violations:,} violations",
             table,

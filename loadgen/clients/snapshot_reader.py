@@ -49,6 +49,21 @@ class Watchable(Protocol):
         """Release the snapshot."""
 
 
+class Balance(NamedTuple):
+    """The units of one SKU, or the minor units of one account."""
+
+    on_hand: int
+    held: int
+    sold: int
+    returned: int
+    received: int
+
+    @classmethod
+    def of_payment(cls, account: Mapping[str, Any]) -> Self:
+        names = ("balance", "held", "captured", "refunded", "deposited")
+        return cls._make(account[f"{name}_minor"] for name in names)
+
+
 class Seen(NamedTuple):
     """What one snapshot showed; see `raytx.loadgen.clients.history.Read`."""
 
@@ -189,20 +204,11 @@ def _nothing(_request: Mapping[str, Any]) -> dict[str, int]:
 
 
 def _sku(state: Mapping[str, Any], name: str) -> dict[str, int]:
-    return dict(
-        zip(("on_hand", "held", "sold", "returned", "received"), state[f"sku/{name}"], strict=True)
-    )
+    return Balance._make(state[f"sku/{name}"])._asdict()
 
 
 def _account(state: Mapping[str, Any], name: str) -> dict[str, int]:
-    account = state[f"account/{name}"]
-    return {
-        "on_hand": account["balance_minor"],
-        "held": account["held_minor"],
-        "sold": account["captured_minor"],
-        "returned": account["refunded_minor"],
-        "received": account["deposited_minor"],
-    }
+    return Balance.of_payment(state[f"account/{name}"])._asdict()
 
 
 def _no_balances(_state: Mapping[str, Any], _name: str) -> dict[str, int]:

@@ -10,7 +10,7 @@ from raytx.actors.bank.accounts import Accounts, Promised
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused
 from raytx.actors.testing import ServiceBench
-from raytx.loadgen.checker.balances import ExpectedBank, check_bank
+from raytx.loadgen.checker.balances import Expected, check_states
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.orchestrator.core.records import Begun, Decision
 from raytx.orchestrator.errors import DefiniteError
@@ -159,7 +159,7 @@ def account(opened, sent=0, received=0, held=0, announced=0):
 
 @pytest.fixture
 def books():
-    books = ExpectedBank({"t", "u", "v"})
+    books = Expected([NORTH, SOUTH], {"t", "u", "v"})
     books.decided(
         begun("b", "open_accounts", {"north": [move(100, "n")], "south": [move(50, "s")]}),
         Decision.COMMIT,
@@ -191,7 +191,9 @@ def states():
 def judge(books, values, open_ones=()):
     books.close(open_ones)
     report = CheckReport()
-    check_bank(books, {name: MemoryLedger([], value, {}) for name, value in values.items()}, report)
+    check_states(
+        books, {name: MemoryLedger([], value, {}) for name, value in values.items()}, report
+    )
     return report
 
 
@@ -206,12 +208,12 @@ def test_the_checker_is_content_with_what_the_decisions_make(books):
         (
             lambda found: found[SOUTH].update({"account/s": account(50, sent=7)}),
             Invariant.CONSERVED,
-            "minor units received",
+            "received is 0, must be 30",
         ),
         (
             lambda found: found[NORTH].update({"account/n": account(100, sent=39, received=7)}),
             Invariant.CONSERVED,
-            "units sent",
+            "sent is 39, must be 30",
         ),
         (
             lambda found: found[NORTH]["account/n"].update(balance_minor=78),
@@ -221,7 +223,7 @@ def test_the_checker_is_content_with_what_the_decisions_make(books):
         (
             lambda found: found[NORTH]["account/n"].update(held_minor=78),
             Invariant.NOT_OVERSOLD,
-            "78 of it held",
+            "77 on hand, 78 held",
         ),
         (
             lambda found: found[NORTH]["account/n"].update(held_minor=5),
@@ -233,7 +235,7 @@ def test_the_checker_is_content_with_what_the_decisions_make(books):
             Invariant.NO_ORPHAN,
             "5 announced",
         ),
-        (lambda found: found[SOUTH].clear(), Invariant.KEPT, "the bank does not know it"),
+        (lambda found: found[SOUTH].clear(), Invariant.KEPT, "south_bank does not know it"),
         (
             lambda found: found[SOUTH].update({"account/x": account(1)}),
             Invariant.CONSERVED,

@@ -242,7 +242,7 @@ ROWS = {
     ),
 }
 STOCK = {
-    "out of nothing": ("C", "available + held + sold", lambda run: run.add_units(on_hand=1)),
+    "out of nothing": ("C", "the balance is 6, must be 5", lambda run: run.add_units(on_hand=1)),
     "sold beyond the decisions": (
         "C",
         "units sold is 7, must be 6",
@@ -264,7 +264,7 @@ STOCK = {
         lambda run: run.values("inventory").pop("sku/85123A"),
     ),
     "less than nothing": ("O", "5 on hand, 50 held", lambda run: run.add_units(reserved=50)),
-    "held for nobody": ("H", "units held is 1", lambda run: run.add_units(reserved=1)),
+    "held for nobody": ("H", "1 held, but", lambda run: run.add_units(reserved=1)),
     "an order still reserved": (
         "H",
         "its stock is held",
@@ -327,7 +327,11 @@ STOCK = {
     ),
 }
 MONEY = {
-    "out of nothing": ("C", "credits less debits", lambda run: run.add_money(balance=1)),
+    "out of nothing": (
+        "C",
+        "the balance is 99251, must be 99250",
+        lambda run: run.add_money(balance=1),
+    ),
     "captured beyond the decisions": (
         "C",
         "captured is 905, must be 900",
@@ -350,7 +354,7 @@ MONEY = {
         lambda run: run.values("payment").pop("account/c-1"),
     ),
     "less than nothing": ("O", "999999 held", lambda run: run.add_money(held=999_999)),
-    "held for nobody": ("H", "money held is 1", lambda run: run.add_money(held=1)),
+    "held for nobody": ("H", "1 held, but", lambda run: run.add_money(held=1)),
     "a payment still held": (
         "H",
         "its money is held",

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from raytx.actors.shop import app
-from raytx.loadgen.checker.balances import ExpectedShop
+from raytx.loadgen.checker.balances import SERVICES, Expected
 from raytx.loadgen.checker.check import add_audit, check
 from raytx.loadgen.checker.log_records import read_log
 from raytx.loadgen.checker.report import CheckReport
@@ -153,7 +153,7 @@ class EarlierOrders(MemoryLog):
 def test_little_is_kept_of_each_order_that_a_directory_held_before():
     log, report = EarlierOrders(2_000), CheckReport()
     tracemalloc.start(10)
-    books = ExpectedShop({"run-7-0"})
+    books = Expected(SERVICES, {"run-7-0"})
     found = read_log(Stores(log, {}), report, books.decided)
     # Other threads allocate too: this process may be a driver of Ray
     ours = tracemalloc.Filter(inclusive=True, filename_pattern=__file__, all_frames=True)
