@@ -12,7 +12,7 @@ from rich.console import Console
 from raytx.loadgen.clients.arrivals import RATE_MAX, Arrivals
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import PlacedOrders
-from raytx.loadgen.results.schema import Capacity, Step
+from raytx.loadgen.results.schema import CapacityResult, StepResult
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
@@ -30,7 +30,7 @@ DEVIATIONS: Final = 3
 Run = Callable[[LoadPlan], PlacedOrders]
 
 
-def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> Capacity:
+def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> CapacityResult:
     """Search by bisection, then confirm the rate that was found in one more run.
 
     The last run that was made is the one at the reported rate.
@@ -44,7 +44,7 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
     Raises:
         DefiniteError: E_INVALID_INPUT when no rate, or every rate, is within the bound.
     """
-    search = _Search(plan, Capacity(p99_ms_max), run, console)
+    search = _Search(plan, p99_ms_max, run, console)
     low, high, rate = 0.0, inf, search.closed_loop() / 2
     while low == 0 or high / low > SEARCH_RATIO:
         if search.holds(rate):
@@ -56,8 +56,7 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
         )
     while not search.holds(low):
         low = _checked(low * RETRY_FACTOR, p99_ms_max)
-    search.found.rate_per_s = round(low, 1)
-    return search.found
+    return CapacityResult(p99_ms_max=p99_ms_max, rate_per_s=round(low, 1), steps=search.steps)
 
 
 def _checked(rate: float, p99_ms_max: float) -> float:
@@ -76,8 +75,9 @@ def _checked(rate: float, p99_ms_max: float) -> float:
 
 
 class _Search:
-    def __init__(self, plan: LoadPlan, found: Capacity, run: Run, console: Console) -> None:
-        self.found, self._run, self._console = found, run, console
+    def __init__(self, plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> None:
+        self.steps: list[StepResult] = []
+        self._p99_ms_max, self._run, self._console = p99_ms_max, run, console
         self._step_s = STEP_S if plan.duration_s is None else plan.duration_s
         self._plan = replace(plan, capacity_p99_ms=None, duration_s=None)
 
@@ -91,27 +91,27 @@ class _Search:
 
     def holds(self, rate_per_s: float) -> bool:
         """Return whether the deployment keeps up with a rate."""
-        seed = self._plan.seed + len(self.found.steps)
+        seed = self._plan.seed + len(self.steps)
         arrivals = Arrivals(
             rate_per_s, self._plan.warm_up_s + max(self._step_s, ORDERS_MIN / rate_per_s), seed
         )
         return self._record(rate_per_s, self._run(replace(self._plan, arrivals=arrivals))).holds
 
-    def _record(self, rate_per_s: float, placed: PlacedOrders) -> Step:
+    def _record(self, rate_per_s: float, placed: PlacedOrders) -> StepResult:
         tally = placed.tally
         counts = tally.orders
         refused = counts.outcomes[Answer.REJECTED] + counts.outcomes[Answer.UNKNOWN]
         p99_ms = tally.latencies.get_value_at_percentile(99) / 1_000
         expected = rate_per_s * tally.window_s
         kept_up = 0 < tally.ended_in_window >= expected - DEVIATIONS * sqrt(expected) - 1
-        step = Step(
-            round(rate_per_s, 1),
-            round(tally.orders_per_s, 1),
-            p99_ms,
-            refused,
-            bool(rate_per_s) and not refused and kept_up and p99_ms <= self.found.p99_ms_max,
+        step = StepResult(
+            rate_per_s=round(rate_per_s, 1),
+            told_per_s=round(tally.orders_per_s, 1),
+            p99_ms=p99_ms,
+            refused=refused,
+            holds=bool(rate_per_s) and not refused and kept_up and p99_ms <= self._p99_ms_max,
         )
-        self.found.steps.append(step)
+        self.steps.append(step)
         what = f"{rate_per_s:,.0f}/s" if rate_per_s else "closed loop"
         verdict = "" if not rate_per_s else ", holds" if step.holds else ", too high"
         self._console.print(

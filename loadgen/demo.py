@@ -16,7 +16,7 @@ from rich.panel import Panel
 from rich.table import Table
 
 from raytx.loadgen.clients.closed_loop import Milestone
-from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, history_file, read_history
+from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.load import STATUS_TIMEOUT_S, conclude, connected, drive
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import load_seed_data
@@ -109,8 +109,8 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
         prepared = prepare(plan)
         console.print(_panel_of_plan(prepared))
         began_s = time.monotonic()
-        with history_file(None) as path:
-            with connected(plan) as client, HistoryWriter(path, "demo") as history:
+        with histories(None) as files:
+            with connected(plan) as client, HistoryWriter(files.main, "demo") as history:
                 console.print(_panel_of_actors(client, time.monotonic() - began_s))
                 recorded = RecordedClient(client, history)
                 load_seed_data(recorded, prepared)
@@ -120,7 +120,7 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
                     recorded, prepared, console, milestones=[kill], watch=recovery.watch
                 )
                 deployed_app = client.deployment.app
-            summary = conclude(prepared, unchecked, deployed_app, read_history([path]))
+            summary = conclude(prepared, unchecked, deployed_app, read_history(files.all))
         console.print(Panel(_recovered(recovery), title="recovery", title_align="left"))
         console.print(Panel(summary.render(), title="summary", title_align="left"))
         return summary

@@ -8,7 +8,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
-from types import TracebackType
 from typing import Any, Final, Self
 
 from rich.console import Console
@@ -36,7 +35,7 @@ from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
 from raytx.loadgen.prepare import Prepared, prepare
-from raytx.loadgen.results.schema import Capacity
+from raytx.loadgen.results.schema import CapacityResult
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.custom_saga import take_samples
 from raytx.loadgen.workloads.workload import Answer
@@ -52,6 +51,8 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 STATUS_TIMEOUT_S = 2.0
 END_WAIT_S_MAX = 30.0
 EARLY_END_WAIT_S_MAX = 5.0
+LINE_EVERY_S: Final = 5.0
+CODES_SHOWN: Final = 3
 # A long run should end soon after its last order: larger ledgers are not replayed
 LIMITS = Limits(replay_rows_max=5_000)
 
@@ -67,11 +68,6 @@ class UncheckedRun:
     settings: Settings
     embedded: bool
     all_ended: bool
-
-    @property
-    def tally(self) -> Tally:
-        """Return what was counted."""
-        return self.placed.tally
 
 
 def run_load(plan: LoadPlan, console: Console) -> Summary:
@@ -91,7 +87,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
     """
     plan.check()
     prepared = None if plan.capacity_p99_ms is not None else prepare(plan)
-    capacity: Capacity | None = None
+    capacity: CapacityResult | None = None
     with histories(plan.history) as files:
         with (
             _checked_in_any_case(plan, files, console) as reached,
@@ -213,16 +209,14 @@ def _check_unfinished(
         else f": {audited.violations:,} violations, worst: {escape(str(audited.worst_violation))}"
     )
     console.print(
-        f"{_verdict('audit', audited.ok)}{worst}; {audited.open:,} open",
+        f"{_verdict('audit', ok=audited.ok)}{worst}; {audited.open:,} open",
         highlight=False,
         soft_wrap=True,
     )
-    console.print(
-        _verdict("history", checked.ok) if checked.ok else checked.render(), highlight=False
-    )
+    console.print(_verdict("history", ok=True) if checked.ok else checked.render(), highlight=False)
 
 
-def _verdict(what: str, ok: bool) -> str:  # noqa: FBT001
+def _verdict(what: str, *, ok: bool) -> str:
     return f"[bold green]{what} ok[/bold green]" if ok else f"[bold red]{what} FAILED[/bold red]"
 
 
@@ -308,6 +302,9 @@ def conclude(
     """Audit all stores, and check the history against them and against the state before the run."""
     plan, placed = prepared.plan, unchecked.placed
     audited = audit(plan.data, app)
+    notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
+    if not unchecked.all_ended:
+        notes.append("transactions of the run were still open when it was audited")
     return Summary(
         run=prepared.workload.run,
         placed={"orders": placed.orders, **placed.contents},
@@ -324,14 +321,7 @@ def conclude(
         skipped_returns=placed.skipped,
         unmatched_return_lines=prepared.unmatched_return_lines,
         rows=None if prepared.trace is None else prepared.trace.account(),
-        notes=[
-            *(() if plan.arrivals is None else plan.arrivals.notes),
-            *(
-                ()
-                if unchecked.all_ended
-                else ["transactions of the run were still open when it was audited"]
-            ),
-        ],
+        notes=notes,
         begin_ns=placed.begin_ns,
         began_at=_local_time(placed.begin_ns).isoformat(timespec="seconds"),
     )
@@ -352,24 +342,14 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
     place = place_at(plan.data)
     where = f"a deployment already runs on {place.data if place.is_shared else plan.data}"
     if plan.faults:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"--fault: {where}; simulated failures need an embedded one: stop it with raytx down",
-        )
-    if plan.shards not in (None, running.shards):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"--shards: {where} with {running.shards} shards: stop it with raytx down",
-        )
-    if plan.transport not in (None, running.transport):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"--transport: {where} over {running.transport}: stop it with raytx down",
-        )
-
-
-LINE_EVERY_S: Final = 5.0
-CODES_SHOWN: Final = 3
+        problem = f"--fault: {where}; simulated failures need an embedded one"
+    elif plan.shards not in (None, running.shards):
+        problem = f"--shards: {where} with {running.shards} shards"
+    elif plan.transport not in (None, running.transport):
+        problem = f"--transport: {where} over {running.transport}"
+    else:
+        return
+    raise DefiniteError(ErrorCode.CONFIG, f"{problem}: stop it with raytx down")
 
 
 class ProgressView:
@@ -398,12 +378,7 @@ class ProgressView:
         self._bar.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._bar.stop()
 
     def show(self, tally: Tally, in_flight: int, recovered: int = 0) -> None:

@@ -29,132 +29,18 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 if TYPE_CHECKING:
     from raytx.loadgen.load_plan import LoadPlan
+    from raytx.loadgen.results.summary import Summary
 
 load_cli = typer.Typer(
     invoke_without_command=True,
     help="Place orders under load, audit the stores, check the history.",
 )
 
-App = Annotated[
-    str | None,
-    typer.Option(
-        metavar="MODULE:ATTRIBUTE", help="App that runs or last ran there, else the workload's."
-    ),
-]
-Workload = Annotated[
-    str, typer.Option(metavar="NAME", help="retail, uniform, hot, bank, or your own MODULE:SAGA.")
-]
-Orders = Annotated[
-    int | None,
-    typer.Option(min=1, help="Number of orders; default: the whole trace, else 10,000 generated."),
-]
-Concurrency = Annotated[
-    int, typer.Option(min=1, max=100_000, help="Orders in flight in a closed loop.")
-]
-Rate = Annotated[
-    float | None,
-    typer.Option(metavar="R", help="Open loop: R orders a second; refused ones are not retried."),
-]
-Duration = Annotated[
-    float | None, typer.Option(metavar="S", help="Place orders for S seconds; with --rate: 10.")
-]
-WarmUp = Annotated[
-    float | None,
-    typer.Option(
-        metavar="S", help="Unmeasured seconds before --duration; with --find-capacity: 1."
-    ),
-]
-ArrivalsFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", help="Open loop: arrival times from a table.")
-]
-Processes = Annotated[int, typer.Option(min=1, max=26, help="Processes that place orders.")]
-Find = Annotated[
-    bool, typer.Option("--find-capacity", help="Search the highest rate with p99 within --p99-ms.")
-]
-P99 = Annotated[
-    float | None,
-    typer.Option(metavar="MS", min=0.1, help="Bound of --find-capacity; default: 100."),
-]
-Shards = Annotated[
-    int | None, typer.Option(min=1, max=64, help="Orchestrators of an embedded deployment.")
-]
-Over = Annotated[
-    Transport | None, typer.Option(help="How the deployment's processes call each other.")
-]
-Seed = Annotated[int, typer.Option(help="Seed of generated orders and simulated failures.")]
-TraceFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", help="Replay a shop's orders: CSV or workbook.")
-]
-Lines = Annotated[
-    str | None, typer.Option(metavar="MIN-MAX", help="Lines per generated order, e.g. 1-3.")
-]
-Share = Annotated[
-    str | None,
-    typer.Option(
-        metavar="SHARE", help="Initial stock (or money) as a share of what is ordered, e.g. 0.9."
-    ),
-]
-Returns = Annotated[bool, typer.Option("--returns", help="Replay the trace's credit notes, too.")]
-SkipBad = Annotated[
-    bool, typer.Option("--skip-bad", help="Skip and count rows of --trace that cannot be parsed.")
-]
-Dry = Annotated[
-    bool,
-    typer.Option(
-        "--dry-run", help="Show what would be placed and what is left out; place nothing."
-    ),
-]
+DURATION_S = 10.0
+BOUND_MS = 100.0
+STEP_WARM_UP_S = 1.0
+_FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 TABLES = "Format of --trace and --arrivals, where the file leaves it open"
-Encoding = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME", help="Text encoding such as cp1252; default: UTF-8.", rich_help_panel=TABLES
-    ),
-]
-Decimals = Annotated[DecimalMark | None, typer.Option(help="Decimal mark.", rich_help_panel=TABLES)]
-Dates = Annotated[
-    DateOrder | None, typer.Option(help="Order in dates such as 03/04/05.", rich_help_panel=TABLES)
-]
-Unit = Annotated[
-    TimeUnit | None, typer.Option(help="Unit of numeric times.", rich_help_panel=TABLES)
-]
-Sheet = Annotated[
-    str | None, typer.Option(metavar="NAME", help="Sheet of a workbook.", rich_help_panel=TABLES)
-]
-Columns = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="COLUMN=NAME",
-        help="Name of a column in the file, e.g. CustomerID=Kunde; repeatable.",
-        rich_help_panel=TABLES,
-    ),
-]
-Faults = Annotated[
-    list[str] | None,
-    typer.Option(metavar="SERVICE.FAILURE=NUMBER", help="Simulated failure; repeatable."),
-]
-Patience = Annotated[
-    float, typer.Option(min=0.1, help="Seconds after which a missing outcome counts as unknown.")
-]
-HistoryFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", help="Keep all requests and outcomes in a new file.")
-]
-WatchToo = Annotated[
-    bool, typer.Option("--watch", help="Read the services' databases during the load, too.")
-]
-Chaos = Annotated[
-    str | None,
-    typer.Option(
-        metavar="PLAN", help="Inject faults: seed=7,seconds=30,faults=kill+stop, or usual."
-    ),
-]
-Save = Annotated[
-    Path | None, typer.Option(metavar="FILE", help="Write the result as JSON, like --json.")
-]
-Report = Annotated[
-    Path | None,
-    typer.Option(metavar="FILE", help="Write an HTML page with plots (extra `report`)."),
-]
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="Result that --save or --json wrote.")]
 
 
@@ -168,41 +54,145 @@ class LoadCommand:
     """
 
     context: typer.Context
-    workload: Workload = "retail"
-    orders: Orders = None
-    concurrency: Concurrency = 256
-    rate: Rate = None
-    duration: Duration = None
-    warm_up: WarmUp = None
-    arrivals: ArrivalsFile = None
-    processes: Processes = 1
-    find_capacity: Find = False
-    p99_ms: P99 = None
-    shards: Shards = None
-    transport: Over = None
+    workload: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="retail, uniform, hot, bank, or your own MODULE:SAGA."),
+    ] = "retail"
+    orders: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="Number of orders; default: the whole trace, else 10,000 generated."
+        ),
+    ] = None
+    concurrency: Annotated[
+        int, typer.Option(min=1, max=100_000, help="Orders in flight in a closed loop.")
+    ] = 256
+    rate: Annotated[
+        float | None,
+        typer.Option(
+            metavar="R", help="Open loop: R orders a second; refused ones are not retried."
+        ),
+    ] = None
+    duration: Annotated[
+        float | None, typer.Option(metavar="S", help="Place orders for S seconds; with --rate: 10.")
+    ] = None
+    warm_up: Annotated[
+        float | None,
+        typer.Option(
+            metavar="S", help="Unmeasured seconds before --duration; with --find-capacity: 1."
+        ),
+    ] = None
+    arrivals: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Open loop: arrival times from a table.")
+    ] = None
+    processes: Annotated[int, typer.Option(min=1, max=26, help="Processes that place orders.")] = 1
+    find_capacity: Annotated[
+        bool,
+        typer.Option("--find-capacity", help="Search the highest rate with p99 within --p99-ms."),
+    ] = False
+    p99_ms: Annotated[
+        float | None,
+        typer.Option(metavar="MS", min=0.1, help="Bound of --find-capacity; default: 100."),
+    ] = None
+    shards: Annotated[
+        int | None, typer.Option(min=1, max=64, help="Orchestrators of an embedded deployment.")
+    ] = None
+    transport: Annotated[
+        Transport | None, typer.Option(help="How the deployment's processes call each other.")
+    ] = None
     data: Data = DATA_DEFAULT
-    seed: Seed = 1
-    trace: TraceFile = None
-    lines: Lines = None
-    stock_share: Share = None
-    returns: Returns = False
-    skip_bad: SkipBad = False
-    fault: Faults = None
-    patience: Patience = 120.0
-    history: HistoryFile = None
-    watch: WatchToo = False
-    chaos: Chaos = None
-    app: App = None
-    save: Save = None
-    report: Report = None
+    seed: Annotated[int, typer.Option(help="Seed of generated orders and simulated failures.")] = 1
+    trace: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Replay a shop's orders: CSV or workbook.")
+    ] = None
+    lines: Annotated[
+        str | None, typer.Option(metavar="MIN-MAX", help="Lines per generated order, e.g. 1-3.")
+    ] = None
+    stock_share: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SHARE",
+            help="Initial stock (or money) as a share of what is ordered, e.g. 0.9.",
+        ),
+    ] = None
+    returns: Annotated[
+        bool, typer.Option("--returns", help="Replay the trace's credit notes, too.")
+    ] = False
+    skip_bad: Annotated[
+        bool,
+        typer.Option("--skip-bad", help="Skip and count rows of --trace that cannot be parsed."),
+    ] = False
+    fault: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SERVICE.FAILURE=NUMBER", help="Simulated failure; repeatable."),
+    ] = None
+    patience: Annotated[
+        float,
+        typer.Option(min=0.1, help="Seconds after which a missing outcome counts as unknown."),
+    ] = 120.0
+    history: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Keep all requests and outcomes in a new file."),
+    ] = None
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Read the services' databases during the load, too.")
+    ] = False
+    chaos: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PLAN", help="Inject faults: seed=7,seconds=30,faults=kill+stop, or usual."
+        ),
+    ] = None
+    app: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODULE:ATTRIBUTE", help="App that runs or last ran there, else the workload's."
+        ),
+    ] = None
+    save: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write the result as JSON, like --json.")
+    ] = None
+    report: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Write an HTML page with plots (extra `report`)."),
+    ] = None
     as_json: Json = False
-    dry_run: Dry = False
-    encoding: Encoding = None
-    decimal: Decimals = None
-    date_order: Dates = None
-    time_unit: Unit = None
-    sheet: Sheet = None
-    column: Columns = None
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run", help="Show what would be placed and what is left out; place nothing."
+        ),
+    ] = False
+    encoding: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Text encoding such as cp1252; default: UTF-8.",
+            rich_help_panel=TABLES,
+        ),
+    ] = None
+    decimal: Annotated[
+        DecimalMark | None, typer.Option(help="Decimal mark.", rich_help_panel=TABLES)
+    ] = None
+    date_order: Annotated[
+        DateOrder | None,
+        typer.Option(help="Order in dates such as 03/04/05.", rich_help_panel=TABLES),
+    ] = None
+    time_unit: Annotated[
+        TimeUnit | None, typer.Option(help="Unit of numeric times.", rich_help_panel=TABLES)
+    ] = None
+    sheet: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Sheet of a workbook.", rich_help_panel=TABLES),
+    ] = None
+    column: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN=NAME",
+            help="Name of a column in the file, e.g. CustomerID=Kunde; repeatable.",
+            rich_help_panel=TABLES,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         if self.context.invoked_subcommand is not None:
@@ -225,7 +215,7 @@ class LoadCommand:
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT, "--dry-run has no result to keep: drop --save and --report"
             )
-        _check_places(self.data, self.save, self.report)
+        _check_writable(self.data, self.save, self.report)
 
     def _plan(self) -> LoadPlan:
         from raytx.loadgen.load_plan import LoadPlan  # noqa: PLC0415 - as above
@@ -290,20 +280,30 @@ class LoadCommand:
             from raytx.loadgen.load import run_load  # noqa: PLC0415 - as above
 
             summary = run_load(plan, Console(emoji=False, stderr=True))
-        plain = summary.to_json()
         try:
-            _show(plain if self.as_json else summary.render(), as_json=self.as_json)
+            _show(summary, as_json=self.as_json)
         finally:
-            written = _write(plain, self.save, self.report, as_json=self.as_json)
+            written = self._write(summary)
         raise typer.Exit(EXIT_BAD if not summary.ok else 0 if written else EXIT_WRONG_USE)
+
+    def _write(self, summary: Summary) -> bool:
+        """Write each requested file even if another one fails; return whether all were written."""
+        written = True
+        for path, write in ((self.save, _save), (self.report, _report)):
+            try:
+                with report_errors(as_json=self.as_json):
+                    if path is not None:
+                        write(summary, path)
+            except typer.Exit:
+                written = False
+        return written
 
 
 def _show_dry_run(plan: LoadPlan, *, as_json: bool) -> None:
     from raytx.loadgen.prepare import DryRun, prepare  # noqa: PLC0415
 
     with report_errors(as_json=as_json):
-        would = DryRun(prepare(plan))
-        _show(would.to_json() if as_json else would.render(), as_json=as_json)
+        _show(DryRun(prepare(plan)), as_json=as_json)
 
 
 @load_cli.command("compare")
@@ -314,7 +314,7 @@ def compare_results(first: Result, second: Result, as_json: Json = False) -> Non
         from raytx.loadgen.results.schema import LoadResult  # noqa: PLC0415
 
         comparison = Comparison(LoadResult.read(first), LoadResult.read(second))
-    _show(comparison.to_json() if as_json else comparison.render(), as_json=as_json)
+    _show(comparison, as_json=as_json)
 
 
 @load_cli.command("report")
@@ -330,7 +330,7 @@ def report_result(
         write_report(LoadResult.read(result), page)
 
 
-def _check_places(data: Path, save: Path | None, report: Path | None) -> None:
+def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
     """Refuse files that cannot be written before anything is placed; the load creates `data`."""
     for option, path in (("--save", save), ("--report", report)):
         if path is None or (path.parent == data and not data.exists()):
@@ -346,51 +346,31 @@ def _check_places(data: Path, save: Path | None, report: Path | None) -> None:
             )
 
 
-def _write(plain: dict[str, Any], save: Path | None, report: Path | None, *, as_json: bool) -> bool:
-    """Write each requested file, even if another one fails; return whether all were written."""
-    written = True
-    for path, write in ((save, _save), (report, _report)):
-        try:
-            with report_errors(as_json=as_json):
-                if path is not None:
-                    write(plain, path)
-        except typer.Exit:
-            written = False
-    return written
-
-
-def _save(plain: dict[str, Any], path: Path) -> None:
+def _save(summary: Summary, path: Path) -> None:
     try:
-        path.write_text(json.dumps(plain) + "\n", encoding="utf-8")
+        path.write_text(json.dumps(summary.to_json()) + "\n", encoding="utf-8")
     except OSError as error:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT, f"--save: {path} cannot be written: {error.strerror}"
         ) from None
 
 
-def _report(plain: dict[str, Any], path: Path) -> None:
+def _report(summary: Summary, path: Path) -> None:
     from raytx.loadgen.results.html_report import write_report  # noqa: PLC0415 - as above
-    from raytx.loadgen.results.schema import LoadResult  # noqa: PLC0415
 
-    write_report(LoadResult.model_validate(plain), path)
+    write_report(summary.result(), path)
 
 
 def _show(content: Any, *, as_json: bool) -> None:
     if as_json:
-        typer.echo(json.dumps(content))
+        typer.echo(json.dumps(content.to_json()))
     else:
-        Console(emoji=False, file=sys.stdout).print(content)
+        Console(emoji=False, file=sys.stdout).print(content.render())
 
 
 def quiet_stdout() -> redirect_stdout[TextIO]:
     """Send to stderr what Ray prints, such as that a worker died: stdout is for the result."""
     return redirect_stdout(sys.stderr)
-
-
-DURATION_S = 10.0
-BOUND_MS = 100.0
-STEP_WARM_UP_S = 1.0
-_FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 
 
 def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from pathlib import Path
@@ -25,36 +25,14 @@ BANK: Final = "bank"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadPlan:
-    """What a run is asked to do.
+    """The parsed options of a run; `LoadCommand` describes those that have a flag.
 
     Attributes:
-        data: data directory; its running deployment is used, else one is embedded for the run.
-        app: import path of the app.
-        workload: retail, uniform, hot, bank, or MODULE:SAGA.
-        orders: number of orders; None: the whole trace, or `ORDERS_DEFAULT`.
-        concurrency: transactions in flight in a closed loop.
-        arrivals: arrival times of an open loop, in which refused orders are not retried; None: a
-            closed loop.
-        warm_up_s: what begins in these first seconds is not measured.
-        duration_s: of a closed loop: nothing is placed later than this after the warm-up.
-        processes: number of processes that place orders.
-        capacity_p99_ms: search the highest rate with p99 within this bound; None: no search.
-        shards: of an embedded deployment; None: its default.
-        transport: how the processes of an embedded deployment call each other; None: its default.
-        seed: of generated orders and of simulated failures.
-        trace: table of a shop's orders to replay; None: orders are generated.
-        lines: lines per generated order; None: as measured at a real shop.
-        stock_share: initial stock (for `bank`: money) as a share of what is ordered; None: enough.
-        returns: whether the trace's credit notes are replayed.
-        skip_bad: count rows that cannot be parsed instead of refusing the trace.
-        table: format of the trace, where the file leaves it open.
-        faults: simulated failures by service, of an embedded deployment.
-        patience_s: a transaction without an outcome for so long counts as unknown.
-        history: file that keeps all requests and outcomes; None: a temporary one.
-        chaos: plan of the faults that are injected during the load; None: none.
-        watch: whether a reader takes snapshots of the services' databases during the load.
-        first_sample: number of the first example of a user's own saga; the same for all processes.
-        index, of: this process has part `index` (from 0) of `of` parts.
+        arrivals: the arrival times of an open loop; None: a closed loop.
+        duration_s: of a closed loop, counted from the end of the warm-up.
+        capacity_p99_ms: search for the highest rate with p99 within this bound; None: no search.
+        first_sample: number of the first example of a user's own saga; the same in all processes.
+        index, of: this process places part `index` (from 0) of `of` parts.
     """
 
     data: Path
@@ -95,123 +73,69 @@ class LoadPlan:
             # Validates the plan with any actors: the deployment's are not known yet
             has_files = not place_at(self.data).is_shared
             PlanText.parse(self.chaos).plan(["log", "shard-0"], has_files=has_files)
-        for wrong, message in (*self._wrong_of_workload(), *self._wrong_of_loop()):
-            if wrong:
-                raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+        if problems := [*self._workload_problems(), *self._loop_problems(), *self._conflicts()]:
+            raise DefiniteError(ErrorCode.INVALID_INPUT, problems[0])
 
-    def _wrong_of_workload(self) -> list[tuple[bool, str]]:
-        made = self.workload in list(OrderProfile)
-        share = self.stock_share
-        return [
-            (
-                not made and self.workload != BANK and ":" not in self.workload,
-                (
-                    f"--workload: there is no {self.workload!r}: "
-                    f"name {', '.join(OrderProfile)}, {BANK}, "
-                    "or your own as MODULE:SAGA"
-                ),
-            ),
-            (
-                self.returns and self.trace is None,
-                "--returns needs --trace: generated orders have no credit notes",
-            ),
-            (
-                self.skip_bad and self.trace is None,
-                "--skip-bad needs --trace: generated orders have no rows",
-            ),
-            (
-                self.trace is not None and self.workload != OrderProfile.RETAIL,
-                "--trace needs the workload retail: drop one of them",
-            ),
-            (
-                self.lines is not None and self.trace is not None,
-                "--lines is for generated orders: drop it, or drop --trace",
-            ),
-            (
-                self.lines is not None and not made,
-                f"--lines is for generated orders: {self.workload} has no lines",
-            ),
-            (
-                share is not None and not (share.is_finite() and share > 0),
-                f"--stock-share must be above 0, got {share}",
-            ),
-            (
-                share is not None and not made and self.workload != BANK,
-                "--stock-share is not for your own saga: its app's `opening` has what it needs",
-            ),
-            (self.watch and not made, "--watch reads the shop's services: not with this workload"),
-        ]
+    def _workload_problems(self) -> Iterator[str]:
+        is_shop, share = self.workload in list(OrderProfile), self.stock_share
+        is_own = not is_shop and self.workload != BANK
+        if is_own and ":" not in self.workload:
+            known = f"{', '.join(OrderProfile)}, {BANK}, or your own as MODULE:SAGA"
+            yield f"--workload: there is no {self.workload!r}: name {known}"
+        if self.returns and self.trace is None:
+            yield "--returns needs --trace: generated orders have no credit notes"
+        if self.skip_bad and self.trace is None:
+            yield "--skip-bad needs --trace: generated orders have no rows"
+        if self.trace is not None and self.workload != OrderProfile.RETAIL:
+            yield "--trace needs the workload retail: drop one of them"
+        if self.lines is not None and self.trace is not None:
+            yield "--lines is for generated orders: drop it, or drop --trace"
+        if self.lines is not None and not is_shop:
+            yield f"--lines is for generated orders: {self.workload} has no lines"
+        if share is not None and not (share.is_finite() and share > 0):
+            yield f"--stock-share must be above 0, got {share}"
+        if share is not None and is_own:
+            yield "--stock-share is not for your own saga: its app's `opening` loads the seed data"
+        if self.watch and not is_shop:
+            yield "--watch reads the shop's services, which this workload does not use"
 
-    def _wrong_of_loop(self) -> list[tuple[bool, str]]:
-        timed = self.duration_s is not None
-        alone = self.processes == 1
-        return [
-            (
-                self.capacity_p99_ms is not None and self.stock_share is not None,
-                "--find-capacity needs a load in which nothing is refused: drop --stock-share",
-            ),
-            (
-                self.arrivals is not None and self.orders is not None,
-                "--orders is for a closed loop: with --rate, give --duration",
-            ),
-            (
-                self.stock_share is not None and timed and self.orders is None,
-                "--stock-share needs a known number of orders: give --orders too, or --rate",
-            ),
-            (
-                not 0 <= self.warm_up_s <= SECONDS_MAX,
-                f"--warm-up must be from 0 to {SECONDS_MAX:,} s; got {self.warm_up_s}",
-            ),
-            (
-                not 0 < self.patience_s <= SECONDS_MAX,
-                f"--patience must be above 0, at most {SECONDS_MAX:,} s; got {self.patience_s}",
-            ),
-            (
-                self.arrivals is not None and self.arrivals.duration_s <= self.warm_up_s,
-                self._nothing_measured(),
-            ),
-            (
-                self.duration_s is not None and not 0 < self.duration_s <= SECONDS_MAX,
-                f"--duration must be above 0, at most {SECONDS_MAX:,} s; got {self.duration_s}",
-            ),
-            (
-                self.orders is not None and self.orders < self.processes,
-                (
-                    f"--orders: {self.orders} is too few for --processes {self.processes}: "
-                    "raise it or lower --processes"
-                ),
-            ),
-            (
-                self.arrivals is None and self.concurrency < self.processes,
-                (
-                    f"--concurrency: {self.concurrency} is too low for "
-                    f"--processes {self.processes}: "
-                    "raise it or lower --processes"
-                ),
-            ),
-            (not alone and self.returns, "--returns wait for their orders: not with --processes"),
-            (
-                not alone and self.chaos is not None,
-                "--chaos watches the orders of this process: not with --processes",
-            ),
-            (
-                self.capacity_p99_ms is not None
-                and (self.arrivals is not None or self.orders is not None),
-                "--find-capacity chooses rates itself: drop --orders, --rate and --arrivals",
-            ),
-            (
-                self.capacity_p99_ms is not None
-                and (self.chaos is not None or self.trace is not None),
-                "--find-capacity needs an even load: drop --chaos and --trace",
-            ),
-        ]
+    def _loop_problems(self) -> Iterator[str]:
+        arrivals, limit = self.arrivals, f"{SECONDS_MAX:,} s"
+        if self.capacity_p99_ms is not None and self.stock_share is not None:
+            yield "--find-capacity needs a load in which nothing is refused: drop --stock-share"
+        if arrivals is not None and self.orders is not None:
+            yield "--orders is for a closed loop: with --rate, give --duration"
+        if self.stock_share is not None and self.duration_s is not None and self.orders is None:
+            yield "--stock-share needs a known number of orders: give --orders too, or --rate"
+        if not 0 <= self.warm_up_s <= SECONDS_MAX:
+            yield f"--warm-up must be from 0 to {limit}; got {self.warm_up_s}"
+        if not 0 < self.patience_s <= SECONDS_MAX:
+            yield f"--patience must be above 0, at most {limit}; got {self.patience_s}"
+        if arrivals is not None and arrivals.duration_s <= self.warm_up_s:
+            yield (
+                f"--warm-up: all arrivals are within {arrivals.duration_s:g} s, so nothing is "
+                f"left to measure after {self.warm_up_s:g} s: lower it, or give --duration, which "
+                "counts from its end"
+            )
+        if self.duration_s is not None and not 0 < self.duration_s <= SECONDS_MAX:
+            yield f"--duration must be above 0, at most {limit}; got {self.duration_s}"
 
-    def _nothing_measured(self) -> str:
-        lasts_s = 0.0 if self.arrivals is None else self.arrivals.duration_s
-        return (
-            f"--warm-up: all arrivals are within {lasts_s:g} s, so nothing is left to measure "
-            f"after {self.warm_up_s:g} s: lower it, or give --duration, which counts from its end"
-        )
+    def _conflicts(self) -> Iterator[str]:
+        """Yield the options that `--processes` or `--find-capacity` rules out."""
+        remedy = f"--processes {self.processes}: raise it or lower --processes"
+        if self.orders is not None and self.orders < self.processes:
+            yield f"--orders: {self.orders} is too few for {remedy}"
+        if self.arrivals is None and self.concurrency < self.processes:
+            yield f"--concurrency: {self.concurrency} is too low for {remedy}"
+        if self.processes > 1 and self.returns:
+            yield "--returns needs one process, since returns wait for orders: drop --processes"
+        if self.processes > 1 and self.chaos is not None:
+            yield "--chaos watches the orders of one process only: drop --processes"
+        if self.capacity_p99_ms is not None:
+            if self.arrivals is not None or self.orders is not None:
+                yield "--find-capacity chooses rates itself: drop --orders, --rate and --arrivals"
+            if self.chaos is not None or self.trace is not None:
+                yield "--find-capacity needs a steady load: drop --chaos and --trace"
 
     @property
     def times(self) -> Times:

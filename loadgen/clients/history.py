@@ -30,11 +30,10 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Protocol, Self
 
 import msgspec
@@ -47,6 +46,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 HISTORY_SCHEMA = 1
 BUFFERED_LINES_MAX = 512
 FLUSH_US = 500_000
+# The input field that the checker compares with the log
+CHECKED_FIELD = "amount_minor"
 
 
 class Call(StrEnum):
@@ -207,12 +208,7 @@ class HistoryWriter:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def invoke(
@@ -235,16 +231,8 @@ class HistoryWriter:
             The operation's number, for the event that ends it.
         """
         number = next(self._numbers)
-        self._add(
-            Invoke(
-                *_now(),
-                number=number,
-                key=key,
-                call=call,
-                saga=saga,
-                asked={} if asked is None else dict(asked),
-            )
-        )
+        values = dict(asked or {})
+        self._add(Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values))
         return number
 
     def ok(self, number: int, transaction: str) -> None:
@@ -434,9 +422,6 @@ def _now() -> tuple[int, int]:
     return time.monotonic_ns() // 1_000, time.time_ns() // 1_000_000
 
 
-CHECKED_FIELD = "amount_minor"
-
-
 class RecordedClient:
     """Submits through a client and records it; a driver's `Port`.
 
@@ -506,8 +491,13 @@ def histories(kept: Path | None) -> Iterator[Histories]:
     Raises:
         DefiniteError: E_INVALID_INPUT when the file cannot be created, or exists already.
     """
-    with history_file(kept) as path:
-        files = Histories(path)
+    with ExitStack() as stack:
+        if kept is None:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raytx-history-"))
+            files = Histories(Path(folder) / "history.jsonl")
+        else:
+            _touch(kept)
+            files = Histories(kept)
         try:
             yield files
         finally:
@@ -515,24 +505,6 @@ def histories(kept: Path | None) -> Iterator[Histories]:
                 # An empty file would make the next run with the same option fail
                 if made.exists() and not made.stat().st_size:
                     made.unlink()
-
-
-@contextmanager
-def history_file(kept: Path | None) -> Iterator[Path]:
-    """Provide the history file of one process.
-
-    Args:
-        kept: a new file, which is kept; None: a temporary one.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT when the file cannot be created, or exists already.
-    """
-    if kept is None:
-        with tempfile.TemporaryDirectory(prefix="raytx-history-") as made:
-            yield Path(made) / "history.jsonl"
-        return
-    _touch(kept)
-    yield kept
 
 
 def _touch(path: Path) -> None:

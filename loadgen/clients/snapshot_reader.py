@@ -12,7 +12,6 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self, runtime_checkable
 
 from raytx.loadgen.clients.history import HistoryWriter
@@ -133,12 +132,8 @@ class SnapshotWatcher:
         pause_s: float = PAUSE_S,
         seed: int = 1,
     ) -> None:
-        self._place, self._app, self._history, self._pause_s = (
-            place_at(data_dir),
-            app,
-            history,
-            pause_s,
-        )
+        self._place, self._app = place_at(data_dir), app
+        self._history, self._pause_s = history, pause_s
         self._views = {name: View(name, seed) for name in _SERVICES if name in app.by_service}
         self._failure: Exception | None = None
         self._stop = threading.Event()
@@ -148,12 +143,7 @@ class SnapshotWatcher:
         self._thread.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         self._stop.set()
         self._thread.join()
         if self._failure is not None and error is None:

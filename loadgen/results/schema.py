@@ -1,9 +1,8 @@
-"""The result that `raytx load --json` prints; docs/reference/load.md has its fields."""
+"""The result of a load, as `raytx load --json` prints it and `--save` stores it."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, Self
@@ -58,7 +57,11 @@ class MarkResult(_Part):
 
 
 class StepResult(_Part):
-    """One rate that a capacity search tried; 0 is the closed loop that it began with."""
+    """One rate that a capacity search tried; 0 is the closed loop that it began with.
+
+    `told_per_s` counts orders with an outcome, `refused` those that were rejected or had none. A
+    rate holds if none was refused, as many ended as arrived, and p99 was within the bound.
+    """
 
     rate_per_s: float
     told_per_s: float
@@ -68,7 +71,7 @@ class StepResult(_Part):
 
 
 class CapacityResult(_Part):
-    """The result of a capacity search."""
+    """A capacity search; `rate_per_s` is the highest rate that held in two runs."""
 
     p99_ms_max: float
     rate_per_s: float
@@ -136,11 +139,11 @@ class LoadResult(_Part):
         try:
             version = _Version.model_validate(plain).schema_version
             if version != RESULT_SCHEMA:
-                raise _wrong(path, f"has schema {version}, this version knows {RESULT_SCHEMA}")
+                raise _invalid(path, f"has schema {version}, this version knows {RESULT_SCHEMA}")
             found = cls.model_validate(plain)
             _Interpreted.model_validate(plain)
         except ValidationError as error:
-            raise _wrong(path, f"is not a result of raytx load: {describe(error)}") from None
+            raise _invalid(path, f"is not a result of raytx load: {describe(error)}") from None
         return found
 
 
@@ -177,59 +180,20 @@ def _read_json(path: Path) -> Any:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise _wrong(path, f"cannot be read: {error.strerror}") from None
+        raise _invalid(path, f"cannot be read: {error.strerror}") from None
     if not data.strip():
-        raise _wrong(path, "is empty: name a file that --save has written")
+        raise _invalid(path, "is empty: name a file that --save has written")
     if compression := compression_of(data):
-        raise _wrong(path, f"is compressed with {compression}: unpack it")
+        raise _invalid(path, f"is compressed with {compression}: unpack it")
     try:
         # From bytes json detects the encoding: Windows' tools write UTF-16, or UTF-8 with a
         # byte-order mark
         return json.loads(data)
     except UnicodeDecodeError:
-        raise _wrong(path, "is neither UTF-8 nor UTF-16: save it as UTF-8") from None
+        raise _invalid(path, "is neither UTF-8 nor UTF-16: save it as UTF-8") from None
     except ValueError as error:
-        raise _wrong(path, f"is not a result of raytx load: not JSON: {error}") from None
+        raise _invalid(path, f"is not a result of raytx load: not JSON: {error}") from None
 
 
-def _wrong(path: Path, problem: str) -> DefiniteError:
+def _invalid(path: Path, problem: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, f"{path} {problem}")
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """One rate that was tried.
-
-    Attributes:
-        rate_per_s: rate of arrivals; 0: a closed loop, which gives the first rate.
-        told_per_s: orders with an outcome per second.
-        p99_ms: from the intended arrival; in the closed loop, from the submit.
-        refused: orders that were rejected or had no outcome.
-        holds: whether there were arrivals, none was refused, as many ended as arrived, and p99 was
-            within the bound.
-    """
-
-    rate_per_s: float
-    told_per_s: float
-    p99_ms: float
-    refused: int
-    holds: bool
-
-
-@dataclass(slots=True)
-class Capacity:
-    """The result of a capacity search.
-
-    Attributes:
-        p99_ms_max: the bound, in milliseconds.
-        rate_per_s: the highest rate that held, also in a second run; 0 until one has.
-        steps: what was tried, in order.
-    """
-
-    p99_ms_max: float
-    rate_per_s: float = 0.0
-    steps: list[Step] = field(default_factory=list)
-
-    def to_json(self) -> dict[str, Any]:
-        """Return plain data."""
-        return asdict(self)

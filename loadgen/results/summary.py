@@ -19,8 +19,8 @@ from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
-from raytx.loadgen.clients.measurements import NS, Counts, Tally
-from raytx.loadgen.results.schema import RESULT_SCHEMA, Capacity
+from raytx.loadgen.clients.measurements import NS, Counts, Second, Tally
+from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.errors import ErrorCode
 
@@ -32,9 +32,14 @@ LATER = ("committed", "aborted", "open", "absent")
 # generator does not keep up
 LATE_MS_MAX = 10.0
 # Share of the orders; fewer retries are normal
-REPEATED_SHARE_MAX = 0.05
+RETRIED_SHARE_MAX = 0.05
 # Share of the latencies' p99; below it, the generator's own delay does not matter
 LATE_SHARE_MAX = 0.1
+# CPU times are read twice a second; with a longer gap, a second's share of it is unknown
+SAMPLE_GAP_NS_MAX: Final = NS
+# Shortest part of a last second that is used: the kernel counts CPU time in 1/100 s
+LAST_NS_MIN: Final = NS // 10
+_KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 
 
@@ -80,7 +85,7 @@ class Summary:
     rows: Mapping[str, Any] | None = None
     notes: list[str] = field(default_factory=list)
     chaos: ChaosSummary | None = None
-    capacity: Capacity | None = None
+    capacity: CapacityResult | None = None
     begin_ns: int = 0
     began_at: str = ""
 
@@ -100,10 +105,6 @@ class Summary:
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`; the unit is in the name."""
-        orders, later = (
-            self.tally.orders,
-            {state: self.check.counts[f"unknown_{state}"] for state in LATER},
-        )
         plain = {
             "schema_version": RESULT_SCHEMA,
             "ok": self.ok,
@@ -112,12 +113,11 @@ class Summary:
             "began_at": self.began_at,
             "machine": socket.gethostname(),
             **self.placed,
-            **_counts(orders),
-            "unknown": orders.outcomes[Answer.UNKNOWN],
-            "unknown_later": later,
+            **_counts(self.tally.orders),
+            "unknown_later": {state: self.check.counts[f"unknown_{state}"] for state in LATER},
             "wall_s": round(self.tally.wall_s, 3),
             "window_s": round(self.tally.window_s, 3),
-            "orders_per_s": round(self.orders_per_s, 1),
+            "orders_per_s": round(self.tally.orders_per_s, 1),
             "latency_ms": self.latency_ms(),
             "lateness_ms": self.lateness_ms(),
             "latency_censored": self.tally.censored,
@@ -134,7 +134,7 @@ class Summary:
             "settings": dict(self.settings),
             "notes": self.all_notes(),
             "chaos": None if self.chaos is None else self.chaos.to_json(),
-            "capacity": None if self.capacity is None else self.capacity.to_json(),
+            "capacity": None if self.capacity is None else self.capacity.model_dump(),
             "seconds": seconds_of(self.tally, self.usage, self.begin_ns),
             "marks": marks_of(self.usage, self.begin_ns, self._faults()),
         }
@@ -144,10 +144,8 @@ class Summary:
             plain["returns"] = self._returns()
         return plain
 
-    @property
-    def orders_per_s(self) -> float:
-        """Return the orders with an outcome per second of the measured time."""
-        return self.tally.orders_per_s
+    def result(self) -> LoadResult:
+        return LoadResult.model_validate(self.to_json())
 
     def all_notes(self) -> list[str]:
         """Return notes for the user: on the CPU times, on the latencies, and on the run."""
@@ -172,7 +170,7 @@ class Summary:
                 "the deployment did not cause it: raise --processes or lower --rate"
             )
         count = sum(self.tally.orders.outcomes.values())
-        if self.tally.repeats > REPEATED_SHARE_MAX * count:
+        if self.tally.repeats > RETRIED_SHARE_MAX * count:
             found.append(
                 f"{self.tally.repeats:,} submits of {count:,} orders were retries, mostly because "
                 "the deployment was full, which adds to cost and latencies: lower --concurrency, "
@@ -235,55 +233,37 @@ class Summary:
         return {
             "placed": counts.outcomes.total(),
             **_counts(counts),
-            "unknown": counts.outcomes[Answer.UNKNOWN],
             "skipped": self.skipped_returns,
             "unmatched_lines": self.unmatched_return_lines,
         }
 
     def render(self) -> RenderableType:
         """Return tables for a terminal."""
-        parts: list[RenderableType] = [self._figures(), self._outcomes()]
+        parts: list[RenderableType] = [self._metrics(), self._outcomes()]
         parts += [f"note: {escape(note)}" for note in self.all_notes()]
         parts += [] if self.chaos is None else [self.chaos.render()]
         parts += [Text(f"WRONG OUTCOME {found.first}", "red") for found in self._wrong_outcomes()]
-        return Group(*parts, *self._audited(), self._judged())
+        return Group(*parts, *self._audit_verdict(), self._history_verdict())
 
-    def _figures(self) -> Table:
-        latency = self.latency_ms()
-        table = Table("what", "value", title=f"run {self.run}", title_justify="left")
-        for name, value in self.placed.items():
-            table.add_row(name, f"{value:,}")
-        table.add_row(
-            "wall", f"{self.tally.wall_s:,.2f} s, {self.tally.window_s:,.2f} s of it measured"
-        )
-        if self.capacity is not None:
-            table.add_row(
-                "capacity",
-                f"{self.capacity.rate_per_s:,.0f}/s "
-                f"with p99 within {self.capacity.p99_ms_max:g} ms",
-            )
-        table.add_row("orders/s", f"{self.orders_per_s:,.0f}")
-        table.add_row(
-            "latency ms", "  ".join(f"{name} {value:,.1f}" for name, value in latency.items())
-        )
-        lateness = self.lateness_ms()
-        if lateness is not None:
-            table.add_row(
-                "lateness ms", "  ".join(f"{name} {value:,.1f}" for name, value in lateness.items())
-            )
-        costs = self.cpu_us_per_order()
-        table.add_row(
-            "CPU µs/order",
-            "  ".join(f"{role} {cost:,.0f}" for role, cost in costs.items()) or "none",
-        )
-        table.add_row("restarts", f"{self.usage.restarts}")
+    def _metrics(self) -> Table:
+        tally, capacity = self.tally, self.capacity
+        rows = {name: f"{value:,}" for name, value in self.placed.items()}
+        rows["wall"] = f"{tally.wall_s:,.2f} s, {tally.window_s:,.2f} s of it measured"
+        if capacity is not None:
+            bound = f"p99 within {capacity.p99_ms_max:g} ms"
+            rows["capacity"] = f"{capacity.rate_per_s:,.0f}/s with {bound}"
+        rows["orders/s"] = f"{tally.orders_per_s:,.0f}"
+        rows["latency ms"] = _listed(self.latency_ms(), 1)
+        if lateness := self.lateness_ms():
+            rows["lateness ms"] = _listed(lateness, 1)
+        rows["CPU µs/order"] = _listed(self.cpu_us_per_order(), 0) or "none"
+        rows["restarts"] = f"{self.usage.restarts}"
         if self.rows is not None:
-            skipped = self.rows["skipped"]
-            table.add_row(
-                "rows",
-                f"{self.rows['read']:,} read, "
-                + ", ".join(f"{n:,} {why}" for why, n in skipped.items()),
-            )
+            skipped = ", ".join(f"{n:,} {why}" for why, n in self.rows["skipped"].items())
+            rows["rows"] = f"{self.rows['read']:,} read, {skipped}"
+        table = Table("metric", "value", title=f"run {self.run}", title_justify="left")
+        for row in rows.items():
+            table.add_row(*row)
         return table
 
     def _outcomes(self) -> Table:
@@ -306,7 +286,7 @@ class Summary:
             )
         return table
 
-    def _audited(self) -> list[RenderableType]:
+    def _audit_verdict(self) -> list[RenderableType]:
         report = self.audit.to_json()
         wrong = sum(found.count for found in self._wrong_outcomes())
         text = "no caller got a wrong outcome" if not wrong else f"{wrong} WRONG OUTCOMES"
@@ -320,7 +300,7 @@ class Summary:
         worst = [] if self.audit.ok else [Text(f"worst: {report.get('worst_violation')}", "red")]
         return [head, Text(totals, "dim"), *worst]
 
-    def _judged(self) -> RenderableType:
+    def _history_verdict(self) -> RenderableType:
         if not self.check.ok:
             return self.check.render()
         counts = self.check.counts
@@ -339,6 +319,10 @@ class Summary:
         ]
 
 
+def _listed(values: Mapping[str, float], decimals: int) -> str:
+    return "  ".join(f"{name} {value:,.{decimals}f}" for name, value in values.items())
+
+
 def _counts(counts: Counts) -> dict[str, Any]:
     return {
         "committed": counts.outcomes[Answer.COMMITTED],
@@ -346,14 +330,8 @@ def _counts(counts: Counts) -> dict[str, Any]:
         "aborted_by_code": dict(counts.aborted_by_code.most_common()),
         "rejected": counts.outcomes[Answer.REJECTED],
         "rejected_by_code": dict(counts.rejected_by_code.most_common()),
+        "unknown": counts.outcomes[Answer.UNKNOWN],
     }
-
-
-# CPU times are read twice a second; with a longer gap, a second's share of it is unknown
-SAMPLE_GAP_NS_MAX: Final = NS
-# Shortest part of a last second that is used: the kernel counts CPU time in 1/100 s
-LAST_NS_MIN: Final = NS // 10
-_KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
 
 
 def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]]:
@@ -371,19 +349,20 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
     found = []
     in_flight = 0
     for number in range(max(tally.seconds, default=-1) + 1):
-        second = tally.seconds.get(number)
-        outcomes = {kind.name.lower(): second.outcomes[kind] if second else 0 for kind in _KINDS}
-        in_flight = second.in_flight if second else in_flight
-        percentiles = {f"p{at}_ms": second.percentile_ms(at) if second else 0.0 for at in (50, 99)}
+        # Nothing was recorded in a second in which the driver was blocked
+        second = tally.seconds.get(number) or Second(in_flight=in_flight)
+        outcomes = {kind.name.lower(): second.outcomes[kind] for kind in _KINDS}
+        in_flight = second.in_flight
+        percentiles = {f"p{at}_ms": second.percentile_ms(at) for at in (50, 99)}
         cpu_share, busy = timeline.within(begin_ns + number * NS, begin_ns + (number + 1) * NS)
         found.append(
             {
                 "at_s": number,
-                "offered": second.offered if second else 0,
+                "offered": second.offered,
                 **outcomes,
                 "in_flight": in_flight,
                 **percentiles,
-                "max_ms": second.percentile_ms(100) if second else 0.0,
+                "max_ms": second.percentile_ms(100),
                 "cpu_share": {role: round(share, 3) for role, share in cpu_share.items()},
                 "busy": None if busy is None else round(busy, 3),
             }

@@ -8,7 +8,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import ROUND_HALF_EVEN, Decimal
 from enum import IntEnum
-from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
@@ -196,28 +195,6 @@ class Workload:
         """Return the number of the order that a return (counted from 0) refunds."""
         repetition, position = divmod(returned, len(self.matched))
         return repetition * self.round + self.matched[position].order
-
-    def number_of(self, key: str) -> int | None:
-        """Return the number of the transaction with that key; None if it is not of this run."""
-        run, *middle = key.split("-")
-        if run != self.run or not middle:
-            return None
-        repetition = middle.pop()
-        position = self._positions.get(tuple(middle))
-        if position is None or not repetition.isdecimal():
-            return None
-        if position < self.round:
-            return int(repetition) * self.round + position
-        return self.orders + int(repetition) * len(self.matched) + position - self.round
-
-    @cached_property
-    def _positions(self) -> dict[tuple[str, ...], int]:
-        """Return the position within one repetition, orders first, by the middle part of a key."""
-        names: list[tuple[str, ...]] = [
-            (self.baskets.invoice(position),) for position in range(self.round)
-        ]
-        names += [(item.note, self.baskets.invoice(item.order)) for item in self.matched]
-        return {name: position for position, name in enumerate(names)}
 
     def order_id(self, number: int) -> str:
         """Return id and key of one order: run, invoice, repetition."""

@@ -82,8 +82,8 @@ def test_the_knee_is_found_from_below(deployment):
     assert last.holds
     # The last run is the one that is reported
     assert last.rate_per_s == found.rate_per_s
-    assert found.to_json()["steps"][0]["rate_per_s"] == 0.0
-    assert found.to_json()["steps"][-1]["holds"] is True
+    assert found.model_dump()["steps"][0]["rate_per_s"] == 0.0
+    assert found.model_dump()["steps"][-1]["holds"] is True
 
 
 @pytest.mark.parametrize("closed", [2, 30])

@@ -24,7 +24,7 @@ from raytx.loadgen.clients.cpu_usage import Sample, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.compare import Comparison
 from raytx.loadgen.results.html_report import _capacity, _reasons, _svg, _utilisation, write_report
-from raytx.loadgen.results.schema import RESULT_SCHEMA, Capacity, LoadResult, Step
+from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult, StepResult
 from raytx.loadgen.results.summary import Summary, marks_of, seconds_of
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError
@@ -75,8 +75,15 @@ def summary(**changes):
         "settings": {"workload": "retail", "concurrency": 4, "warm_up_s": 0.5, "data": "x"},
         "begin_ns": BEGIN_NS,
         "began_at": "2026-12-22T13:36:41+01:00",
-        "capacity": Capacity(
-            50.0, 90.0, [Step(0.0, 100.0, 9.0, 0, False), Step(90.0, 90.0, 9.0, 0, True)]
+        "capacity": CapacityResult(
+            p99_ms_max=50.0,
+            rate_per_s=90.0,
+            steps=[
+                StepResult(
+                    rate_per_s=rate, told_per_s=told, p99_ms=9.0, refused=0, holds=bool(rate)
+                )
+                for rate, told in ((0.0, 100.0), (90.0, 90.0))
+            ],
         ),
     }
     return Summary(**{**values, **changes})

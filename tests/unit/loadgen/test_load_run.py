@@ -16,7 +16,7 @@ from raytx.loadgen.chaos import during_load
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import run_load
 from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.results.schema import Capacity
+from raytx.loadgen.results.schema import CapacityResult
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
@@ -252,9 +252,10 @@ def test_the_result_of_a_search_says_how_long_its_steps_were(run, monkeypatch):
     monkeypatch.setattr(
         load,
         "find_capacity",
-        lambda plan, bound, step, _console: Capacity(
-            bound,
-            step(
+        lambda plan, bound, step, _console: CapacityResult(
+            p99_ms_max=bound,
+            steps=[],
+            rate_per_s=step(
                 replace(plan, capacity_p99_ms=None, warm_up_s=0.1, arrivals=Arrivals(40.0, 0.6))
             ).orders,
         ),

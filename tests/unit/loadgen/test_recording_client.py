@@ -8,13 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx.loadgen.clients.closed_loop import Driver
-from raytx.loadgen.clients.history import (
-    HistoryWriter,
-    RecordedClient,
-    histories,
-    history_file,
-    read_history,
-)
+from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.workloads.workload import Answer, Work
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
@@ -98,18 +92,16 @@ def test_a_driver_through_a_recorded_client_leaves_its_history(tmp_path):
 
 def test_a_history_is_kept_in_a_new_file_only(tmp_path):
     kept = tmp_path / "kept.jsonl"
-    with history_file(kept) as path:
-        assert path == kept
-    with pytest.raises(DefiniteError, match="name a new file"), history_file(kept):
+    with histories(kept) as files:
+        assert files.main == kept
+        kept.write_text("x")
+    with pytest.raises(DefiniteError, match="name a new file"), histories(kept):
         pass
-    with (
-        pytest.raises(DefiniteError, match="E_INVALID_INPUT"),
-        history_file(tmp_path / "no" / "such"),
-    ):
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT"), histories(tmp_path / "no" / "such"):
         pass
-    with history_file(None) as path:
-        path.write_text("x")
-    assert not path.exists()
+    with histories(None) as files:
+        files.main.write_text("x")
+    assert not files.main.exists()
 
 
 def test_a_run_that_was_refused_leaves_no_history_in_the_way_of_the_next_one(tmp_path):

@@ -113,14 +113,6 @@ def test_large_sums_are_split_into_lines_that_fit():
         app.saga(OPEN_BOOKS).encode_input(books)
 
 
-def test_keys_lead_back_to_numbers():
-    load = workload(7, returns=[Return("C1", 1, 0, (TRAY,)), Return("C1", 1, 1, (TRAY,))])
-    for number in range(load.orders + load.returns):
-        assert load.number_of(load.work(number).key) == number
-    for unknown in ("other-536365-0", "run-books-0-0", "run-999999-0", "x", ""):
-        assert load.number_of(unknown) is None
-
-
 def test_no_orders_is_refused():
     with pytest.raises(DefiniteError, match="no order"):
         Workload(Baskets(), orders=1, run="run")
