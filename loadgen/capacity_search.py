@@ -23,7 +23,7 @@ SEARCH_RATIO: Final = 1.05
 # Factor by which the rate is lowered when it does not hold a second time
 RETRY_FACTOR: Final = 0.95
 RATE_MIN: Final = 2.0
-# A step lasts long enough for so many orders: fewer give no meaningful p99
+# A step lasts long enough for this many orders: fewer give no meaningful p99
 ORDERS_MIN: Final = 100
 # Standard deviations by which the number of arrivals may fall short of the expected one
 DEVIATIONS: Final = 3
@@ -31,15 +31,10 @@ Run = Callable[[LoadPlan], PlacedOrders]
 
 
 def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> CapacityResult:
-    """Search by bisection, then confirm the rate that was found in one more run.
+    """Search by bisection, then confirm the rate in one more run, which is the last one made.
 
-    The last run that was made is the one at the reported rate.
-
-    Args:
-        plan: the load; `duration_s` and `warm_up_s` are those of each step.
-        p99_ms_max: the bound, in milliseconds.
-        run: places one load with seed data of its own, and waits until it has ended.
-        console: shows each step.
+    The plan's duration and warm-up are those of each step. `run` places one load with its own seed
+    data and waits for its end.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when no rate, or every rate, is within the bound.
@@ -60,7 +55,6 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
 
 
 def _checked(rate: float, p99_ms_max: float) -> float:
-    """Return a rate that may be tried; raise when it is out of range."""
     if rate < RATE_MIN:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
@@ -85,12 +79,11 @@ class _Search:
         """Return the throughput of a closed loop, about the most that the deployment can do."""
         placed = self._run(replace(self._plan, duration_s=self._step_s))
         step, tally = self._record(0.0, placed), placed.tally
-        # A step may end before its warm-up does: then the rate over the whole run has to do
+        # A step may end before its warm-up does: then use the rate over the whole run
         overall = tally.orders.outcomes.total() / tally.wall_s if tally.wall_s else 0.0
         return max(RATE_MIN, step.told_per_s, overall)
 
     def holds(self, rate_per_s: float) -> bool:
-        """Return whether the deployment keeps up with a rate."""
         seed = self._plan.seed + len(self.steps)
         arrivals = Arrivals(
             rate_per_s, self._plan.warm_up_s + max(self._step_s, ORDERS_MIN / rate_per_s), seed

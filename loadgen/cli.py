@@ -1,4 +1,4 @@
-"""The command `raytx`: the orchestrator's commands with the shop as default app, and the load's."""
+"""The `raytx` command: the orchestrator's commands for the shop, plus load, chaos and demo."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ class PlainFlags(TyperGroup):
     """A root command whose flags show no type: `<bool>` would suggest that they take a value."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """See `TyperGroup.parse_args`."""
         _hide_flag_types(self, ctx)
         return super().parse_args(ctx, args)
 
@@ -37,8 +36,8 @@ def _hide_flag_types(command: Any, context: Any) -> None:
 
 
 DEFAULT_APP = "raytx.actors.shop:app"
-# The heading of `raytx --help` that has `raytx test`, too.
-PROVE = "Test"
+# The heading of `raytx --help` that also lists `raytx test`
+TEST_PANEL = "Test"
 
 cli = build_cli(DEFAULT_APP)
 cli.info.cls = PlainFlags
@@ -46,7 +45,7 @@ cli.info.cls = PlainFlags
 Nodes = Annotated[
     int | None,
     typer.Option(
-        min=3, max=16, help="Instead: kill one of so many nodes on PostgreSQL every 30 s."
+        min=3, max=16, help="Instead: kill one of this many nodes on PostgreSQL every 30 s."
     ),
 ]
 Minutes = Annotated[
@@ -65,7 +64,7 @@ Partitions = Annotated[
 ]
 Failovers = Annotated[
     int | None,
-    typer.Option(min=1, help="Instead: fail a PostgreSQL of its own over this many times."),
+    typer.Option(min=1, help="Instead: fail over a temporary PostgreSQL this many times."),
 ]
 Lag = Annotated[
     int,
@@ -96,15 +95,15 @@ LostCalls = Annotated[
 AppPath = Annotated[
     str | None,
     typer.Option(
-        "--app", metavar="MODULE:ATTRIBUTE", help="App that runs or last ran there, else the shop."
+        "--app", metavar="MODULE:ATTRIBUTE", help="App to run; default: the last one, or the shop."
     ),
 ]
 
 
-cli.add_typer(load_cli, name="load", rich_help_panel=PROVE)
+cli.add_typer(load_cli, name="load", rich_help_panel=TEST_PANEL)
 
 
-@cli.command("chaos", rich_help_panel=PROVE)
+@cli.command("chaos", rich_help_panel=TEST_PANEL)
 def break_deployment(  # noqa: PLR0917 - typer reads the options from the parameters
     minutes: Minutes = 1.0,
     nodes: Nodes = None,
@@ -161,12 +160,12 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
     raise typer.Exit(0 if report.ok else 1)
 
 
-@cli.command(rich_help_panel=PROVE)
+@cli.command(rich_help_panel=TEST_PANEL)
 def demo(
     data: KeptData = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
 ) -> None:
-    """Place a shop's orders, kill an orchestrator meanwhile, recover, audit; exit 0 if all is ok.
+    """Place a shop's orders, kill an orchestrator midway, recover and audit; exit 0 if all is ok.
 
     Example: raytx demo --seed 7
     """
@@ -179,7 +178,6 @@ def demo(
 
 
 def main() -> None:
-    """Run the command line."""
     cli()
 
 

@@ -61,7 +61,7 @@ Statuses = Callable[[], Sequence[Mapping[str, Any]]]
 
 @dataclass(frozen=True, slots=True)
 class UncheckedRun:
-    """What placing the orders gave, before it is checked."""
+    """A run whose orders are placed, before it is checked."""
 
     placed: PlacedOrders
     usage: Usage
@@ -73,17 +73,8 @@ class UncheckedRun:
 def run_load(plan: LoadPlan, console: Console) -> Summary:
     """Place the orders of a plan, then audit the stores and check the history.
 
-    A run that an error or an interrupt ends is audited and checked as well, and the console shows
-    the result.
-
-    Args:
-        plan: what to do.
-        console: shows progress; one that writes to stderr.
-
-    Raises:
-        DefiniteError: E_TRACE_ROW, E_INVALID_INPUT, E_CONFIG, E_DATA_DIR...: no order was placed;
-            or what ended the run.
-        IndefiniteError: E_UNREACHABLE; likewise.
+    A run that ends with an error or an interrupt is also audited and checked; the console shows
+    that result before the error is raised.
     """
     plan.check()
     prepared = None if plan.capacity_p99_ms is not None else prepare(plan)
@@ -115,7 +106,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
 
 @dataclass(slots=True)
 class _Runner:
-    """What a run needs to place orders: this process's client, the history files, the console."""
+    """Places the orders of one plan after another, and keeps the last run."""
 
     client: Client
     recorded: RecordedClient
@@ -170,11 +161,7 @@ class _Runner:
 def _checked_in_any_case(
     plan: LoadPlan, files: Histories, console: Console
 ) -> Iterator[list[Deployment]]:
-    """Audit and check what had been placed also when a run ends by an error or an interrupt.
-
-    Yields:
-        A list for the deployment, once there is one to check.
-    """
+    """Audit and check a run that fails, once its deployment is added to the yielded list."""
     began_ms = time.time_ns() // 1_000_000
     reached: list[Deployment] = []
     try:
@@ -186,7 +173,7 @@ def _checked_in_any_case(
             except RaytxError as error:
                 # The caller gets the error that ended the run, not this one
                 console.print(
-                    f"[red]what had been placed cannot be checked: {escape(str(error))}[/red]",
+                    f"[red]the orders placed so far cannot be checked: {escape(str(error))}[/red]",
                     soft_wrap=True,
                 )
         raise
@@ -195,7 +182,7 @@ def _checked_in_any_case(
 def _check_unfinished(
     plan: LoadPlan, deployment: Deployment, files: Histories, console: Console, began_ms: int
 ) -> None:
-    console.print("the run was ended early; checking what had been placed:", soft_wrap=True)
+    console.print("the run ended early; checking the orders placed so far:", soft_wrap=True)
     # An embedded deployment waits for its open transactions when it stops
     if not deployment.owned:
         wait_until_finished(
@@ -222,11 +209,7 @@ def _verdict(what: str, *, ok: bool) -> str:
 
 @contextmanager
 def connected(plan: LoadPlan) -> Iterator[Client]:
-    """Connect to the deployment that runs on the data directory, else to an embedded one.
-
-    Raises:
-        DefiniteError: E_CONFIG when a running deployment has other settings than the plan asks for.
-    """
+    """Connect to the running deployment, which must fit the plan, or else embed one."""
     settings = plan.settings()
     with connect(plan.data, app=plan.app, settings=settings) as client:
         deployment = client.deployment
@@ -252,15 +235,8 @@ def drive(
 ) -> UncheckedRun:
     """Place every order, then wait until no transaction of the run is open.
 
-    Args:
-        client: the client of this process.
-        prepared: what to place; its seed data is loaded.
-        console: shows progress.
-        milestones: see `Driver`.
-        watch: see `Driver`.
-        place_all: places the orders in other processes; None: this process places them.
-        statuses: returns the status of every process whose CPU is counted besides this one's; None:
-            the deployment's actors.
+    `place_all` places them in other processes instead of this one. `statuses` lists the other
+    processes whose CPU is counted, by default the deployment's actors.
     """
     plan, deployment = prepared.plan, client.deployment
     began_ms = time.time_ns() // 1_000_000
@@ -280,8 +256,7 @@ def drive(
             placed = place(client, prepared, milestones=milestones, watch=watch, progress=progress)
         else:
             placed = place_all(progress)
-    # Clients are done now. What the actors do after the last outcome is still part of an order's
-    # cost
+    # The actors' work after the last outcome is part of an order's cost; the clients only wait
     meter.end_clients()
     all_ended = wait_until_finished(
         place_at(plan.data), min(plan.patience_s, END_WAIT_S_MAX), since_ms=began_ms
@@ -334,11 +309,7 @@ def _local_time(at_ns: int) -> datetime:
 
 
 def check_attached(plan: LoadPlan, running: Settings) -> None:
-    """Check that a running deployment has the settings that the plan asks for.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming the option.
-    """
+    """Raise E_CONFIG, naming the option, if a running deployment does not fit the plan."""
     place = place_at(plan.data)
     where = f"a deployment already runs on {place.data if place.is_shared else plan.data}"
     if plan.faults:
@@ -353,12 +324,7 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
 
 
 class ProgressView:
-    """A context manager; `show` is a driver's `progress`.
-
-    Args:
-        console: shows it; one that writes to stderr.
-        total: orders to place; None: unknown, since a duration ends the run.
-    """
+    """Shows progress as a bar on a terminal, or else as a line every few seconds."""
 
     def __init__(self, console: Console, total: int | None) -> None:
         self._console, self._total = console, total
@@ -382,7 +348,6 @@ class ProgressView:
         self._bar.stop()
 
     def show(self, tally: Tally, in_flight: int, recovered: int = 0) -> None:
-        """Show the current counts."""
         now_s = time.monotonic()
         done, text = describe(tally, in_flight, self._total, recovered)
         if self._console.is_terminal:

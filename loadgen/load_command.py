@@ -40,8 +40,8 @@ DURATION_S = 10.0
 BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
-TABLES = "Format of --trace and --arrivals, where the file leaves it open"
-Result = Annotated[Path, typer.Argument(metavar="FILE", help="Result that --save or --json wrote.")]
+TABLES = "Format of --trace and --arrivals, where it cannot be detected"
+Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 
 
 # Typer reads the options from the fields, and runs the command by calling the class
@@ -85,14 +85,16 @@ class LoadCommand:
     arrivals: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Open loop: arrival times from a table.")
     ] = None
-    processes: Annotated[int, typer.Option(min=1, max=26, help="Processes that place orders.")] = 1
+    processes: Annotated[
+        int, typer.Option(min=1, max=26, help="Number of processes that place orders.")
+    ] = 1
     find_capacity: Annotated[
         bool,
-        typer.Option("--find-capacity", help="Search the highest rate with p99 within --p99-ms."),
+        typer.Option("--find-capacity", help="Find the highest rate with p99 within --p99-ms."),
     ] = False
     p99_ms: Annotated[
         float | None,
-        typer.Option(metavar="MS", min=0.1, help="Bound of --find-capacity; default: 100."),
+        typer.Option(metavar="MS", min=0.1, help="Latency limit of --find-capacity; default: 100."),
     ] = None
     shards: Annotated[
         int | None, typer.Option(min=1, max=64, help="Orchestrators of an embedded deployment.")
@@ -146,7 +148,7 @@ class LoadCommand:
     app: Annotated[
         str | None,
         typer.Option(
-            metavar="MODULE:ATTRIBUTE", help="App that runs or last ran there, else the workload's."
+            metavar="MODULE:ATTRIBUTE", help="App to run; default: the last one, or the workload's."
         ),
     ] = None
     save: Annotated[
@@ -158,10 +160,7 @@ class LoadCommand:
     ] = None
     as_json: Json = False
     dry_run: Annotated[
-        bool,
-        typer.Option(
-            "--dry-run", help="Show what would be placed and what is left out; place nothing."
-        ),
+        bool, typer.Option("--dry-run", help="Show the orders and skipped rows; place nothing.")
     ] = False
     encoding: Annotated[
         str | None,
@@ -176,7 +175,7 @@ class LoadCommand:
     ] = None
     date_order: Annotated[
         DateOrder | None,
-        typer.Option(help="Order in dates such as 03/04/05.", rich_help_panel=TABLES),
+        typer.Option(help="Field order of dates such as 03/04/05.", rich_help_panel=TABLES),
     ] = None
     time_unit: Annotated[
         TimeUnit | None, typer.Option(help="Unit of numeric times.", rich_help_panel=TABLES)
@@ -213,7 +212,7 @@ class LoadCommand:
             check_library()
         if self.dry_run and (self.save or self.report):
             raise DefiniteError(
-                ErrorCode.INVALID_INPUT, "--dry-run has no result to keep: drop --save and --report"
+                ErrorCode.INVALID_INPUT, "--dry-run has no result to save: drop --save and --report"
             )
         _check_writable(self.data, self.save, self.report)
 
@@ -374,13 +373,7 @@ def quiet_stdout() -> redirect_stdout[TextIO]:
 
 
 def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:
-    """Return simulated failures by service from texts such as `payment.decline=0.05`.
-
-    Which services and failures exist is checked with the settings.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
+    """Group texts such as `payment.decline=0.05` by service; the settings validate the names."""
     faults: dict[str, dict[str, Any]] = {}
     for text in texts:
         found = _FAULT.fullmatch(text)
@@ -397,11 +390,6 @@ def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:
 
 
 def parse_share(text: str | None) -> Decimal | None:
-    """Return a share such as 0.9 as an exact number.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT.
-    """
     try:
         return None if text is None else Decimal(text)
     except InvalidOperation:
@@ -413,13 +401,7 @@ def parse_share(text: str | None) -> Decimal | None:
 def parse_search(
     p99_ms: float | None, warm_up_s: float | None, *, find: bool
 ) -> tuple[float | None, float]:
-    """Return the p99 bound of a capacity search (None: no search) and the warm-up in seconds.
-
-    The warm-up is 1 s for the steps of a search, else 0, unless it is given.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT.
-    """
+    """Return the p99 bound of a capacity search (None: no search) and the warm-up in seconds."""
     if find:
         return (
             BOUND_MS if p99_ms is None else p99_ms,
@@ -434,11 +416,7 @@ def parse_search(
 
 
 def parse_columns(texts: list[str]) -> dict[str, str]:
-    """Return names of columns in a user's table by their standard name, from `CustomerID=Kunde`.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT.
-    """
+    """Return the file's column names by standard name, from texts such as `CustomerID=Kunde`."""
     known = {plain_name(name): name for name in (*COLUMNS, TIME, COUNT)}
     found: dict[str, str] = {}
     for text in texts:
@@ -462,13 +440,7 @@ def parse_arrivals(
     trace: Path | None = None,
     table: TableFormat | None = None,
 ) -> Schedule | None:
-    """Return the arrivals of an open loop where a rate or a file is given, else None.
-
-    Without a duration they last 10 s, or as long as recorded.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT.
-    """
+    """Return the arrivals of an open loop, by default for 10 s or as recorded; else None."""
     if trace is not None:
         return read_arrivals(
             trace,

@@ -1,4 +1,4 @@
-"""What a run of the load generator is asked to do, and which options exclude each other."""
+"""The options of one run of the load generator, and the rules for combining them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 
 ORDERS_DEFAULT: Final = 10_000
-# More than any deployment does: sizes the seed data of a closed loop that a duration ends
+# Above any deployment's throughput: sizes the seed data of a closed loop with a duration
 ORDERS_PER_S_MAX: Final = 60_000
 BANK: Final = "bank"
 
@@ -64,11 +64,7 @@ class LoadPlan:
     of: int = 1
 
     def check(self) -> None:
-        """Refuse options that exclude each other.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the option.
-        """
+        """Raise E_INVALID_INPUT, naming the option, if a value is out of range or conflicts."""
         if self.chaos is not None:
             # Validates the plan with any actors: the deployment's are not known yet
             has_files = not place_at(self.data).is_shared
@@ -139,7 +135,6 @@ class LoadPlan:
 
     @property
     def times(self) -> Times:
-        """Return when the run begins and which part of it is measured."""
         return Times(
             self.warm_up_s, None if self.duration_s is None else self.warm_up_s + self.duration_s
         )
@@ -197,18 +192,13 @@ class LoadPlan:
         return ORDERS_DEFAULT if self.orders is None and not open_end else self.orders
 
     def settings(self) -> Settings:
-        """Return the settings of an embedded deployment.
-
-        Raises:
-            DefiniteError: E_CONFIG, naming the setting.
-        """
+        """Return the settings of an embedded deployment; raise E_CONFIG for an invalid one."""
         faults = {service: {"seed": self.seed, **values} for service, values in self.faults.items()}
         wanted = {"shards": self.shards, "transport": self.transport}
         chosen = {name: value for name, value in wanted.items() if value is not None}
         return make_settings(**place_at(self.data).settings() | chosen, faults=faults)
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for the summary."""
         arrivals = self.arrivals
         duration_s = self.duration_s if arrivals is None else arrivals.duration_s - self.warm_up_s
         return {

@@ -37,13 +37,11 @@ NAMES: Final = "abcdefghijklmnopqrstuvwxyz"
 
 @dataclass(slots=True)
 class PlacedOrders:
-    """What placing the orders gave.
+    """The result of placing orders.
 
     Attributes:
-        skipped: transactions that were not placed because the order that they refer to did not
-            commit.
-        contents: totals of all that was placed, such as lines and units, by name.
-        orders: number of orders.
+        skipped: returns that were not placed because their order did not commit.
+        contents: totals such as lines and units, by name.
         begin_ns: when the tally's first second began, by `time.perf_counter_ns`.
     """
 
@@ -55,11 +53,7 @@ class PlacedOrders:
 
 
 def load_seed_data(client: Port, prepared: Prepared) -> None:
-    """Load the seed data that the run needs, such as stock and credit.
-
-    Raises:
-        DefiniteError: it could not be loaded; no order was placed.
-    """
+    """Load the run's stock and credit, or raise `DefiniteError` before any order is placed."""
     feed = prepared.workload.opening()
     Driver(client, feed, concurrency=SEED_CONCURRENCY, patience_s=prepared.plan.patience_s).run()
 
@@ -73,16 +67,7 @@ def place(
     watch: Watch | None = None,
     progress: Progress | None = None,
 ) -> PlacedOrders:
-    """Place every order, in a closed loop or with the plan's arrivals.
-
-    Args:
-        client: a client, with a history if one is kept.
-        prepared: what to place; its seed data is loaded.
-        begin_ns: start time by `time.perf_counter_ns`; None: now.
-        milestones: see `Driver`; of a closed loop only.
-        watch: see `Driver`.
-        progress: see `Driver`.
-    """
+    """Place every order, in a closed loop or at the plan's arrivals; see `Driver` and `Times`."""
     plan, source = prepared.plan, prepared.workload
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
@@ -116,8 +101,6 @@ def place(
 
 @dataclass(slots=True)
 class _Child:
-    """One process that places orders."""
-
     name: str
     process: SpawnProcess
     pipe: Connection
@@ -130,11 +113,7 @@ class _Failure(NamedTuple):
 
 
 class MultiProcessRun:
-    """Driver processes whose seed data is loaded.
-
-    Args:
-        children: the processes.
-    """
+    """Driver processes that have loaded their seed data."""
 
     def __init__(self, children: Sequence[_Child]) -> None:
         self._children = children
@@ -147,11 +126,7 @@ class MultiProcessRun:
         ]
 
     def place(self, progress: Progress) -> PlacedOrders:
-        """Have all processes place their part, starting at the same time.
-
-        Raises:
-            DefiniteError, IndefiniteError: what one of them raised, or that it died.
-        """
+        """Start all processes at the same time; raise the first error of any of them."""
         begin_ns = time.perf_counter_ns() + HEAD_START_NS
         for child in self._children:
             child.pipe.send(begin_ns)
@@ -180,17 +155,10 @@ class MultiProcessRun:
 def driver_processes(
     plan: LoadPlan, run: str, histories: Sequence[Path], baskets: Baskets | None = None
 ) -> Iterator[MultiProcessRun]:
-    """Start the plan's driver processes and wait until they are ready; they end with the context.
+    """Start one driver process per history file and wait until all are ready.
 
-    Args:
-        plan: the whole plan.
-        run: the run's token; that of each process is longer by a letter.
-        histories: a file for each process.
-        baskets: the orders of a trace, which the processes share; None: each generates its own.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, or what one of them raised: no order was placed.
-        IndefiniteError: E_UNREACHABLE.
+    Each process appends a letter to the token `run` and gets a part of `baskets`, or else generates
+    its own orders. They exit with the context. No order is placed if this raises.
     """
     context = get_context("spawn")
     children = []
@@ -259,7 +227,6 @@ def _together(parts: Sequence[PlacedOrders], begin_ns: int) -> PlacedOrders:
 
 
 def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
-    """Run a driver process from start to end."""
     # Ray prints to stdout, which belongs to the result
     os.dup2(2, 1)
     # A terminal sends the interrupt to the parent as well, which ends this process

@@ -44,10 +44,8 @@ class Prepared:
 def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Prepared:
     """Read the trace, or generate the orders.
 
-    Args:
-        plan: what is asked for.
-        run: token in ids and keys; "": a new one.
-        baskets: the plan's part of a trace that was read already.
+    `run` is the token in ids and keys, by default a new one. `baskets` is this process's part of a
+    trace that the parent has already read.
 
     Raises:
         DefiniteError: E_INVALID_INPUT, E_TRACE_ROW; E_CONFIG and E_SAGA_DEFINITION for a user's own
@@ -61,16 +59,16 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
         trace = read_trace(
             plan.trace, skip_bad=plan.skip_bad, orders_max=plan.trace_orders, form=plan.table
         )
-        return _traced(plan, trace, run)
+        return _from_trace(plan, trace, run)
     orders = plan.orders_made
     if plan.workload == BANK:
         source: Source = Transfers(
             orders=orders, run=run, seed=plan.seed + plan.index, share=plan.stock_share
         )
     elif ":" in plan.workload:
-        source = _own(plan, orders, run)
+        source = _own_saga(plan, orders, run)
     else:
-        baskets = _made(
+        baskets = _generate(
             min(orders, DISTINCT_MAX),
             plan.seed,
             plan.lines,
@@ -82,21 +80,14 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
 
 
 def app_for(workload: str, data: Path, chosen: str | None) -> str:
-    """Return the import path of the app for a workload.
-
-    It is the chosen one, else the one that runs or last ran on the data directory, else the
-    workload's.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming what was not found.
-    """
+    """Return the import path of the chosen app, else the last deployed one, else the workload's."""
     if ":" in workload:
         add_deployed_code(place_at(data), workload)
         return _saga_of(workload, chosen or "")[1]
     return app_path(place_at(data), chosen, BANK_APP if workload == BANK else SHOP_APP)
 
 
-def _traced(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
+def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
     trace.check_has_orders()
     if len(trace.baskets) < plan.processes:
         raise DefiniteError(
@@ -118,7 +109,7 @@ def _replay(plan: LoadPlan, baskets: Baskets, run: str, returns: Sequence[Return
     return Workload(baskets, orders=orders, run=run, returns=returns, stock_share=plan.stock_share)
 
 
-def _own(plan: LoadPlan, orders: int, run: str) -> Samples:
+def _own_saga(plan: LoadPlan, orders: int, run: str) -> Samples:
     app, _, name = _saga_of(plan.workload, plan.app)
     first = plan.first_sample + plan.index
     return Samples(app, app.saga(name), orders=orders, run=run, first=first, step=plan.of)
@@ -138,7 +129,7 @@ def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
 
 
 @lru_cache(maxsize=2)
-def _made(
+def _generate(
     orders: int, seed: int, lines: LineRange | None, profile: OrderProfile, part: int
 ) -> Baskets:
     """Generate orders; cached, since a capacity search prepares the same ones a dozen times."""
@@ -146,26 +137,18 @@ def _made(
 
 
 class DryRun:
-    """Describes a prepared load.
-
-    Args:
-        prepared: the load.
-    """
-
     def __init__(self, prepared: Prepared) -> None:
         self._prepared = prepared
         plan, workload = prepared.plan, prepared.workload
         arrivals = plan.arrivals
         self.arrivals = None if arrivals is None else sum(1 for _ in arrivals.offsets())
-        # How many orders fit into a duration, or into a search for the capacity, is not known
-        # before
+        # With a duration or a capacity search, the number of orders is not known in advance
         open_end = plan.duration_s is not None or plan.capacity_p99_ms is not None
         self.orders = (
             plan.orders if open_end else workload.orders if arrivals is None else self.arrivals
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return the description as plain data."""
         prepared, arrivals = self._prepared, self._prepared.plan.arrivals
         workload = prepared.workload
         plain: dict[str, Any] = {"orders": self.orders}
@@ -188,7 +171,6 @@ class DryRun:
         return plain
 
     def render(self) -> RenderableType:
-        """Return the description as a table for a terminal."""
         plain = self.to_json()
         table = Table(
             "what", "value", title="nothing was placed: this load would place", title_justify="left"

@@ -55,13 +55,8 @@ def check(
 ) -> CheckReport:
     """Check a run, with its deployment stopped or running; open transactions are left out.
 
-    Args:
-        history: the requests and outcomes of clients, and their reads.
-        data_dir: data directory of the deployment.
-        app: the app that ran on it.
-        limits: what else the run must satisfy.
-        audited: an audit of the same directory when nothing was open; None: it is made here.
-        earlier: state of the services before the run, from `read_state_before`.
+    `audited` saves a second audit if one was made while nothing was open. `earlier` comes from
+    `read_state_before`.
 
     Raises:
         DefiniteError: E_STORE_REFUSED when a database cannot be read; E_DATA_DIR when there is
@@ -85,16 +80,7 @@ def check_stores(
     *,
     earlier: Mapping[str, StateBefore] = NO_STATES,
 ) -> None:
-    """Check a history against open stores: everything but the audit, caps and quantities.
-
-    Args:
-        history: the requests and outcomes of clients, and their reads.
-        stores: snapshots.
-        app: the app that ran on them.
-        limits: see `check`.
-        report: gets the violations.
-        earlier: see `check`.
-    """
+    """Check a history against open stores: everything but the audit, caps and quantities."""
     report.counts["recoveries"] += len(history.noted(RECOVERED))
     asked = {operation.key for operation in history.operations if operation.asked}
     expected = Expected(stores.ledgers, asked)
@@ -120,7 +106,7 @@ def check_stores(
 
 
 def add_audit(audited: AuditReport, report: CheckReport) -> None:
-    """Report what the audit found under the matching invariants."""
+    """Report the audit's violations under the matching invariants."""
     shown = Counter(violation.check for violation in audited.examples)
     for violation in audited.examples:
         text = f"audit, {violation.check}: {violation.text}"

@@ -26,7 +26,7 @@ class Claims(msgspec.Struct):
         rejections: number of those whose outcome was that nothing began.
         conflicts: number of replies that the key is bound to another input.
         transaction, outcome: the first outcome.
-        asked: what the first submit was about, in integers.
+        asked: the integers of the first submit that the checker compares.
     """
 
     calls: int = 0
@@ -39,17 +39,7 @@ class Claims(msgspec.Struct):
 
 
 def check_answers(history: History, found: Transactions, report: CheckReport) -> dict[str, Claims]:
-    """Check every key of a history.
-
-    Args:
-        history: the requests and outcomes of clients.
-        found: the log's transactions.
-        report: gets outcomes that the log contradicts (K), that contradict each other (D), or that
-            are of several transactions (X).
-
-    Returns:
-        The outcomes by key, for checking the amounts.
-    """
+    """Check every key's outcomes against the log (K) and each other (D, X); return them by key."""
     claims: dict[str, Claims] = {}
     for operation in history.operations:
         _gather(claims.setdefault(operation.key, Claims()), operation, report)
@@ -182,7 +172,6 @@ class RowCheck(Protocol):
 def walk_rows(
     ledgers: Iterable[tuple[str, LedgerView]], checks: Iterable[RowCheck], report: CheckReport
 ) -> None:
-    """Pass every row of every ledger to every check."""
     looking = [check.row for check in checks]
     for service, ledger in ledgers:
         rows = 0
@@ -194,13 +183,10 @@ def walk_rows(
 
 
 class DecisionCheck:
-    """Checks rows against decisions.
+    """Checks rows against decisions (A, K, X, M and H).
 
-    Args:
-        found: the log's transactions.
-        watermark_ms: the log may have purged the records of older transactions, Unix ms.
-        report: gets the violations.
-        clock_ms: how far the clock may have been set back.
+    The log may have purged transactions older than `watermark_ms`, and the clock may have been set
+    back by `clock_ms`.
     """
 
     def __init__(
@@ -212,12 +198,11 @@ class DecisionCheck:
         self._previous = ("", "")
 
     def row(self, service: str, row: LedgerRow) -> None:
-        """See `RowCheck.row`."""
         self._check_order(service, row)
         logged = self._found.get(row.transaction)
         if logged is None:
             if row.transaction >= self._purged_below or row.state in _HELD:
-                self._blame(Invariant.KEPT, service, row, "the log has no such transaction")
+                self._violation(Invariant.KEPT, service, row, "the log has no such transaction")
             return
         self._check_decision(service, row, logged)
         self._check_times(service, row, logged)
@@ -227,37 +212,41 @@ class DecisionCheck:
             self._service, self._previous = service, ("", "")
         key = (row.transaction, row.step)
         if key <= self._previous:
-            self._blame(Invariant.EXACTLY_ONCE, service, row, "it is there twice, or out of order")
+            self._violation(
+                Invariant.EXACTLY_ONCE, service, row, "it is there twice, or out of order"
+            )
         self._previous = key
 
     def _check_decision(self, service: str, row: LedgerRow, logged: Logged) -> None:
         if row.state in _APPLIED and not logged.committed:
             invariant = Invariant.KEPT if logged.aborted else Invariant.ATOMIC
-            self._blame(invariant, service, row, f"the log says {logged}")
+            self._violation(invariant, service, row, f"the log says {logged}")
         elif row.state in ("ROLLED_BACK", "REFUSED") and logged.committed:
-            self._blame(Invariant.ATOMIC, service, row, f"the log says {logged}")
+            self._violation(Invariant.ATOMIC, service, row, f"the log says {logged}")
         elif row.state == "ROLLED_BACK" and logged.decision is None:
-            self._blame(Invariant.ATOMIC, service, row, "nothing was decided")
+            self._violation(Invariant.ATOMIC, service, row, "nothing was decided")
         elif row.state == "ASKED" and logged.committed:
-            self._blame(Invariant.ATOMIC, service, row, f"the log says {logged}")
+            self._violation(Invariant.ATOMIC, service, row, f"the log says {logged}")
         elif (
             row.state in _HELD
             and logged.ended_ms
             and not logged.moving
             and row.step not in logged.resolved
         ):
-            self._blame(Invariant.NO_ORPHAN, service, row, f"its transaction has ended {logged}")
+            self._violation(
+                Invariant.NO_ORPHAN, service, row, f"its transaction has ended {logged}"
+            )
 
     def _check_times(self, service: str, row: LedgerRow, logged: Logged) -> None:
         if row.prepared_ms + self._clock_ms < logged.begun_ms:
             early_ms = logged.begun_ms - row.prepared_ms
             text = f"it was written {early_ms} ms before its transaction began"
-            self._blame(Invariant.LEGAL, service, row, text)
+            self._violation(Invariant.LEGAL, service, row, text)
         held = row.state in _HELD
         if (row.finished_ms == 0) is not held or (
             not held and row.finished_ms + self._clock_ms < row.prepared_ms
         ):
-            self._blame(
+            self._violation(
                 Invariant.LEGAL,
                 service,
                 row,
@@ -267,9 +256,9 @@ class DecisionCheck:
         if decided and logged.decided_ms and row.finished_ms + self._clock_ms < logged.decided_ms:
             early_ms = logged.decided_ms - row.finished_ms
             text = f"it took effect {early_ms} ms before the decision was stored"
-            self._blame(Invariant.LEGAL, service, row, text)
+            self._violation(Invariant.LEGAL, service, row, text)
 
-    def _blame(self, invariant: Invariant, service: str, row: LedgerRow, text: str) -> None:
+    def _violation(self, invariant: Invariant, service: str, row: LedgerRow, text: str) -> None:
         self._report.add(
             invariant, row.transaction, f"step {row.step!r} at {service} is {row.state}: {text}"
         )

@@ -46,13 +46,7 @@ Value = tuple[int, ...] | str
 
 
 def check_reads(reads: Iterable[Read], found: Transactions, report: CheckReport) -> None:
-    """Check I: every read alone, and the reads of each order in sequence.
-
-    Args:
-        reads: of each service in the order in which one reader made them.
-        found: the log's transactions.
-        report: gets what no reader may see.
-    """
+    """Check I: every read alone, and the reads of each order in the sequence they were made."""
     orders = orders_by_id(found)
     last: dict[tuple[str, str], str] = {}
     for read in reads:
@@ -125,12 +119,7 @@ def _check_phase(
 
 
 class VersionCheck:
-    """Collects the transitions of the keys that were read, then checks G; a `RowCheck`.
-
-    Args:
-        reads: of each service in the order in which one reader made them.
-        report: gets every anomaly.
-    """
+    """Collects the transitions of the keys that were read, then checks G; a `RowCheck`."""
 
     def __init__(self, reads: Sequence[Read], report: CheckReport) -> None:
         self._reads, self._report = reads, report
@@ -142,7 +131,6 @@ class VersionCheck:
         )
 
     def row(self, service: str, row: LedgerRow) -> None:
-        """See `RowCheck.row`."""
         if (
             service not in self._wanted
             or row.state in ("ASKED", "REFUSED")
@@ -346,23 +334,15 @@ class Access(NamedTuple):
 
 
 class Edge(NamedTuple):
-    """Kind of a dependency, and the key that causes it."""
-
     kind: int
     key: str
 
 
 class Transaction(msgspec.Struct):
-    """What one transaction read and wrote.
-
-    Attributes:
-        after: names of transactions that are known to be earlier, by session or commit number.
-        aborted: no other transaction may have read what it wrote.
-    """
-
     name: str
     reads: list[Access] = []
     writes: list[Access] = []
+    # Transactions that are known to be earlier, by session or commit number
     after: list[str] = []
     aborted: bool = False
 
@@ -424,7 +404,7 @@ def _wrong_reads(
                 yield Found(
                     Anomaly.G1A,
                     (reader.name, writer.name),
-                    f"{text}, which {writer.name} wrote and took back",
+                    f"{text}, which {writer.name} wrote and rolled back",
                 )
             elif version < max(own for name, own in writer.writes if name == key):
                 yield Found(

@@ -46,12 +46,10 @@ class Logged(msgspec.Struct, gc=False):
 
     @property
     def committed(self) -> bool:
-        """Return whether COMMIT was decided."""
         return self.decision is Decision.COMMIT
 
     @property
     def aborted(self) -> bool:
-        """Return whether ABORT was decided."""
         return self.decision is Decision.ABORT
 
     def __str__(self) -> str:
@@ -80,13 +78,9 @@ class Transactions:
 
 
 def read_log(stores: Stores, report: CheckReport, on_decided: OnDecided) -> Transactions:
-    """Return all transactions of a log.
+    """Return all transactions of a log, checking M, D, X and F on the way.
 
-    Args:
-        stores: snapshots, of which the log's is read.
-        report: gets illegal transitions (M), second decisions (D), keys bound twice (X) and wrong
-            epochs (F).
-        on_decided: called with each Begun record and its decision, in the order of the decisions.
+    `on_decided` gets each Begun record with its decision, in the order of the decisions.
     """
     reading = _Reading(stores, report, on_decided)
     for stored in stores.log.records():

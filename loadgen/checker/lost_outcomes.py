@@ -19,24 +19,16 @@ from raytx.orchestrator.storage.place import Loss
 
 
 class Failover(NamedTuple):
-    """The times of one failover, Unix ms.
-
-    Attributes:
-        safe_ms: the standby had all that was committed before.
-        stopped_ms: the primary had ended.
-    """
+    """Unix ms at which the standby had all earlier commits, and at which the primary had exited."""
 
     safe_ms: int
     stopped_ms: int
 
 
 class Comparison(NamedTuple):
-    """What one failover lost.
+    """The outcomes that callers lost in one failover, and the lost decisions that were reported.
 
-    Attributes:
-        lost: transactions whose outcome a caller got and the log lacks.
-        reported: lost decisions, as the deployment counts them.
-        problem: what is wrong with the report; "" if nothing.
+    `problem` says what is wrong with the report, or is empty.
     """
 
     lost: int
@@ -50,13 +42,10 @@ def settle_losses(
     failovers: Sequence[Failover],
     losses: Sequence[Loss],
 ) -> list[Comparison]:
-    """Compare each failover with its report, and make the outcomes that it lost unknown.
+    """Compare each failover (oldest first) with its report, and mark lost outcomes as unknown.
 
-    Args:
-        history: is changed, so that the other checks judge what was not lost.
-        decided_ms: by transaction, when the log stored its decision.
-        failovers: the oldest first.
-        losses: as the deployment reports them.
+    This changes `history`, so that the other checks judge only the surviving outcomes. `decided_ms`
+    has the time of each transaction's decision in the log.
     """
     safe_ms, stopped_ms = [one.safe_ms for one in failovers], [one.stopped_ms for one in failovers]
     # By failover; -1 is the time before the first one

@@ -31,12 +31,7 @@ from raytx.orchestrator.values.codec import stored_reader
 
 
 class StateBefore(NamedTuple):
-    """State of one service before a run.
-
-    Attributes:
-        state: encoded values by key.
-        rows: state of each ledger row, by (transaction, step).
-    """
+    """One service before a run: encoded values by key, row states by (transaction, step)."""
 
     state: Mapping[str, bytes]
     rows: Mapping[tuple[str, str], str]
@@ -48,18 +43,7 @@ NO_STATES: Final[Mapping[str, StateBefore]] = {}
 
 
 def read_state_before(data_dir: Path, app: App, rows_max: int) -> dict[str, StateBefore]:
-    """Return the state of services that have ledger rows, by name.
-
-    Those with more rows than can be replayed are left out.
-
-    Args:
-        data_dir: data directory of the deployment.
-        app: the app that runs on it.
-        rows_max: see `Limits.replay_rows_max`.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED when a database cannot be read.
-    """
+    """Return the state of each service that has between 1 and `rows_max` ledger rows."""
     found: dict[str, StateBefore] = {}
     for name, service in app.by_service.items():
         with closing(service.reader(place_at(data_dir).read_service(name))) as reader:
@@ -99,15 +83,7 @@ def check_replay(
     report: CheckReport,
     earlier: Mapping[str, StateBefore] = NO_STATES,
 ) -> None:
-    """Replay every ledger that can be replayed, and compare the states.
-
-    Args:
-        app: the app, whose services' handlers run.
-        ledgers: by service.
-        rows_max: a ledger with more rows is left out.
-        report: gets every difference.
-        earlier: state of the services before the run.
-    """
+    """Replay every ledger of at most `rows_max` rows that can be replayed; compare the states."""
     for name, ledger in ledgers.items():
         service = app.by_service[name]
         if service.has_own_tables:
@@ -115,9 +91,7 @@ def check_replay(
         elif not isinstance(service, Service) or any(
             operation.asks for operation in service.bound.values()
         ):
-            report.left_out.append(
-                f"replay of {name}: its requests to the outside are in no ledger"
-            )
+            report.left_out.append(f"replay of {name}: its external calls are in no ledger")
         elif ledger.purged():
             report.left_out.append(f"replay of {name}: rows were purged")
         else:
@@ -130,10 +104,10 @@ def check_replay(
                     "and what the app's handlers make of its rows today: its rules have changed "
                     "since, or the data is damaged"
                 )
-            _take_over(whole, report)
+            _merge(whole, report)
 
 
-def _take_over(found: CheckReport, report: CheckReport) -> None:
+def _merge(found: CheckReport, report: CheckReport) -> None:
     for invariant, findings in found.findings.items():
         for violation, times in ((findings.first, findings.count - 1), (findings.worst, 1)):
             report.add(
@@ -228,7 +202,6 @@ class _Replay:
 
     @property
     def state(self) -> dict[str, Any]:
-        """Return the replayed state by key."""
         now = {**self._earlier, **self._state.writes}
         return {key: decode_plain(value) for key, value in now.items() if value is not None}
 
@@ -241,7 +214,7 @@ class _Replay:
         state = OperationState(self._state)
         try:
             done = operation is not None and _run(operation, state, row, last=transition.last)
-        except Exception:  # noqa: BLE001 - the handler may fail in this order, and succeed in another one
+        except Exception:  # noqa: BLE001 - the handler may succeed in another order
             return False
         if done:
             state.merge()

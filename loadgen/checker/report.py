@@ -44,11 +44,9 @@ _SEVERITY: Final = {invariant: rank for rank, invariant in enumerate(Invariant)}
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One violation.
+    """One violation of an invariant, `about` a transaction, key, SKU, account or file.
 
-    Attributes:
-        about: the transaction, key, SKU, account or file that it concerns.
-        weight: its size among violations of the same invariant, such as the number of wrong units.
+    `weight` ranks violations of the same invariant, for example by the number of wrong units.
     """
 
     invariant: Invariant
@@ -73,13 +71,7 @@ class Findings(msgspec.Struct):
 
 
 class CheckReport(msgspec.Struct):
-    """The result of checking a run.
-
-    Attributes:
-        findings: by invariant, broken ones only.
-        counts: how much was examined, by name.
-        left_out: what could not be checked, and why.
-    """
+    """The broken invariants, counts of what was examined, and the checks that were left out."""
 
     findings: dict[Invariant, Findings] = msgspec.field(default_factory=dict)
     counts: Counter[str] = msgspec.field(default_factory=Counter)
@@ -87,12 +79,10 @@ class CheckReport(msgspec.Struct):
 
     @property
     def ok(self) -> bool:
-        """Return whether no invariant is broken."""
         return not self.findings
 
     @property
     def violations(self) -> int:
-        """Return the number of violations."""
         return sum(found.count for found in self.findings.values())
 
     @property
@@ -105,15 +95,7 @@ class CheckReport(msgspec.Struct):
     def add(
         self, invariant: Invariant, about: str, text: str, *, weight: int = 1, times: int = 1
     ) -> None:
-        """Add a violation.
-
-        Args:
-            invariant: the one that is broken.
-            about: what it concerns.
-            text: what is wrong, for the user.
-            weight: determines the worst violation.
-            times: how many violations this one stands for.
-        """
+        """Add a violation that stands for `times` of its kind."""
         found = self.findings.get(invariant)
         violation = Violation(invariant, about, text, weight)
         if found is None:
@@ -134,7 +116,6 @@ class CheckReport(msgspec.Struct):
             )
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for `--json`."""
         return {
             "ok": self.ok,
             "violations": self.violations,

@@ -52,11 +52,10 @@ class LedgerView(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Snapshots. The log's is the newest, so it has the transaction of every ledger row.
+    """Snapshots of all stores. The log's is the newest, so it has every ledger row's transaction.
 
-    Attributes:
-        settled_sequence: the log's last record before the ledgers were opened; the ledgers may not
-            show what ended later.
+    `settled_sequence` is the log's last record before the ledgers were opened; they may not show
+    transactions that ended later.
     """
 
     log: LogView

@@ -23,15 +23,15 @@ HEALED = "healed"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Limits of a check; by default only what every run guarantees.
+    """Limits of a check; the defaults hold for every run.
 
     Attributes:
-        commits_min: least number of outcomes COMMITTED that clients got.
+        commits_min: minimum number of outcomes COMMITTED that clients got.
         aborts_min: likewise ABORTED.
-        recoveries_min: least number of notes `recovered`.
-        duplicates_min: least number of keys with several requests.
-        reads_min: least number of snapshots that a reader took.
-        settle_ms: every transaction ends within so long after the last note `healed`, or after its
+        recoveries_min: minimum number of notes `recovered`.
+        duplicates_min: minimum number of keys with several requests.
+        reads_min: minimum number of snapshots that a reader took.
+        settle_ms: every transaction ends this soon after the last note `healed`, or after its
             start; None: not checked.
         caps: maximum by measured value; the names may have * and ?. Values are the highest of the
             notes `measured`, and `file:PATH` and `files` in bytes. A cap without a value is a
@@ -54,14 +54,7 @@ class Limits:
 def check_liveness(
     history: History, found: Transactions, settle_ms: int | None, report: CheckReport
 ) -> None:
-    """Check L: how long transactions took to end.
-
-    Args:
-        history: its last note `healed` has the time when the faults were over.
-        found: the log's transactions.
-        settle_ms: limit after that time, or after a later start; None: only counted.
-        report: gets the transactions that took longer or are still open.
-    """
+    """Check L: transactions end within `settle_ms` of their start or of the last `healed` note."""
     healed_ms = max((note.wall_ms for note in history.noted(HEALED)), default=0)
     longest_ms = 0
     for logged in found.by_id.values():
@@ -84,12 +77,7 @@ def check_liveness(
 
 
 def gauges(notes: Iterable[Note], data_dir: Path | None) -> dict[str, int]:
-    """Return the highest value of every measured name, with the present sizes of the files.
-
-    Args:
-        notes: notes of a history; those that are `measured` have values by name.
-        data_dir: adds its files as `file:PATH` and their sum as `files`; None: no files.
-    """
+    """Return the peak of every measured value, plus `file:PATH` and `files` sizes in bytes."""
     highest: dict[str, int] = {}
     for note in notes:
         for name, value in note.values.items() if note.what == MEASURED else ():

@@ -32,13 +32,10 @@ _HEADER_ROWS_MAX = 50
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """The arrivals that a file recorded.
+    """The rows of a file: their times from the first, and the arrivals until the next one.
 
-    Attributes:
-        starts_ns: time of each row, from the first one.
-        counts: arrivals until the next row.
-        single: whether each row is one arrival at exactly its time.
-        notes: assumptions about the table that a user may want to correct.
+    With `single`, each row is one arrival at exactly its time. `notes` are assumptions that the
+    user may want to correct.
     """
 
     starts_ns: array[int]
@@ -62,14 +59,10 @@ class _Layout:
 
 
 def read_recorded(path: Path, form: TableFormat) -> Recorded:
-    """Read the arrivals of a file.
-
-    Args:
-        path: a table as text or a workbook, perhaps compressed.
-        form: its format, where the file leaves it open; `columns` may name `time` and `count`.
+    """Read the arrivals of a table; `form.columns` may name `time` and `count`.
 
     Raises:
-        TableError: naming the row, or what is ambiguous; and what is in `READ_ERRORS`.
+        TableError: naming the row or the ambiguity; also any of `READ_ERRORS`.
     """
     with open_tables(path, form) as ways:
         tables = [table for table in ways if table.head]
@@ -205,7 +198,7 @@ def _find_header(head: Sequence[Row]) -> Row | None:
         for at in range(len(rows) - 1):
             if named[at] and not any(named[at + 1 : at + 1 + times]):
                 begin = at - sum(1 for _ in takewhile(bool, reversed(named[:at])))
-                return _most_telling(rows[begin : at + 1])
+                return _best_header(rows[begin : at + 1])
     raise _UnfitError("it has no column of times such as 12.5 or 2010-12-01 08:26:00")
 
 
@@ -236,7 +229,7 @@ def _names(row: Row) -> tuple[int, int]:
     return len(filled), sum(name in COUNTS or name in TIMES for name in filled)
 
 
-def _most_telling(rows: Sequence[Row]) -> Row:
+def _best_header(rows: Sequence[Row]) -> Row:
     """Return the column names from the rows above the values, which may be titles or units, too."""
     best = max(rows, key=_names)
     lines = [str(row.line) for row in rows if _names(row) == _names(best)]
@@ -305,7 +298,7 @@ class ArrivalColumns:
 
 
 class _Column:
-    """What the name and the first cells of a column tell."""
+    """The evidence in a column's name and first cells."""
 
     def __init__(self, at: int, name: str, body: Sequence[Row], numbers: Numbers) -> None:
         self.at, self.name, self.plain, self._numbers = at, name.strip(), plain_name(name), numbers
@@ -332,7 +325,7 @@ class _Column:
             self._numbers.learn(self.cells, whole=False)
             return all(a <= b for a, b in pairwise(map(self._numbers.read, self.cells)))
         except AmbiguousError:
-            # Reading the column says what to choose
+            # Reading the column will name the option that decides
             return True
         except (ValueError, OverflowError):
             return False
@@ -354,7 +347,7 @@ def choose_columns(
 
     Raises:
         NoSuchColumnError: there is no column of the given name.
-        TableError: the choice is open.
+        TableError: the choice is ambiguous.
     """
     columns = [_Column(at, name, body, table.numbers(form)) for at, name in enumerate(header)]
     is_guessed = TIME not in form.columns

@@ -49,13 +49,7 @@ class Schedule(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Arrivals:
-    """Poisson arrivals.
-
-    Attributes:
-        rate_per_s: mean number per second.
-        duration_s: seconds in which they arrive.
-        seed: of the gaps between them.
-    """
+    """Poisson arrivals at a mean rate."""
 
     rate_per_s: float
     duration_s: float
@@ -78,11 +72,9 @@ class Arrivals:
 
     @property
     def notes(self) -> Sequence[str]:
-        """See `Schedule.notes`."""
         return ()
 
     def offsets(self) -> Iterator[int]:
-        """See `Schedule.offsets`."""
         draw, rate_per_s, end_ns = (
             random.Random(self.seed),
             self.rate_per_s,
@@ -94,7 +86,7 @@ class Arrivals:
             at_ns += int(draw.expovariate(rate_per_s) * NS)
 
     def share(self, index: int, of: int) -> Arrivals:
-        """See `Schedule.share`; Poisson processes add up to one with the sum of their rates."""
+        """Poisson processes add up to one with the sum of their rates."""
         return (
             self
             if of == 1
@@ -115,9 +107,7 @@ class ArrivalTrace:
         span_ns: length of the record.
         duration_s: seconds in which it is played.
         times: how often each arrival is repeated; a fraction is a probability.
-        seed: of what is drawn.
         index, of: this process has every `of`-th arrival, from `index` on.
-        notes: see `Schedule.notes`.
     """
 
     starts_ns: array[int]
@@ -133,7 +123,6 @@ class ArrivalTrace:
 
     @property
     def rate_per_s(self) -> float:
-        """Return the mean number of arrivals per second."""
         return sum(self.counts) * self.times / self.of / self.duration_s
 
     @property
@@ -142,7 +131,6 @@ class ArrivalTrace:
         return int(sum(self.counts) * self.times / self.of + 3 * len(self.counts) ** 0.5) + 1
 
     def offsets(self) -> Iterator[int]:
-        """See `Schedule.offsets`."""
         mine = enumerate(self._all())
         return (
             (at_ns for number, at_ns in mine if number % self.of == self.index)
@@ -151,7 +139,6 @@ class ArrivalTrace:
         )
 
     def share(self, index: int, of: int) -> ArrivalTrace:
-        """See `Schedule.share`."""
         return replace(self, index=index, of=of)
 
     def _all(self) -> Iterator[int]:
@@ -177,52 +164,46 @@ def read_arrivals(
     seed: int = 1,
     form: TableFormat | None = None,
 ) -> ArrivalTrace:
-    """Read recorded arrivals; docs/reference/load.md describes the table.
+    """Read recorded arrivals, to be played at the given mean rate and duration or as recorded.
 
-    Args:
-        path: a table with a column of times, and perhaps one that counts arrivals until the next
-            row.
-        rate_per_s: mean rate; None: as recorded, for the time in which it is played.
-        duration_s: seconds in which it is played; None: as recorded.
-        seed: of what is drawn.
-        form: its format, where the file leaves it open.
+    The table has a column of times, and perhaps one that counts the arrivals until the next row.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT, naming file and row.
+        DefiniteError: E_INVALID_INPUT, naming the file and the row.
     """
     try:
         found = read_recorded(path, form or TableFormat())
     except (TableError, *READ_ERRORS) as error:
-        raise _wrong(path, str(error)) from None
+        raise _invalid(path, str(error)) from None
     starts_ns, counts, single = found.starts_ns, found.counts, found.single
     if len(starts_ns) < 2:  # noqa: PLR2004 - a span needs two
-        raise _wrong(path, "it needs two rows or more")
+        raise _invalid(path, "it needs two rows or more")
     span_ns = starts_ns[-1] + (0 if single else starts_ns[-1] - starts_ns[-2])
     if span_ns <= 0:
-        raise _wrong(path, "all its arrivals are at one time")
+        raise _invalid(path, "all its arrivals are at one time")
     played_s = span_ns / NS if duration_s is None else duration_s
     if not any(counts):
-        raise _wrong(path, "it has no arrivals")
+        raise _invalid(path, "it has no arrivals")
     times = 1.0 if rate_per_s is None else rate_per_s * played_s / sum(counts)
     trace = ArrivalTrace(
         starts_ns, counts, single, span_ns, played_s, times, seed, notes=found.notes
     )
     if not 0 < played_s <= SECONDS_MAX:
         spans = f"it spans {span_ns / NS:,.0f} s"
-        raise _wrong(path, f"{spans}: give a --duration above 0, at most {SECONDS_MAX:,} s")
+        raise _invalid(path, f"{spans}: give a --duration above 0, at most {SECONDS_MAX:,} s")
     if rate_per_s is None and trace.rate_per_s > RATE_MAX:
-        raise _wrong(
+        raise _invalid(
             path,
             f"it has {trace.rate_per_s:,.0f} arrivals a second: give a --rate up to {RATE_MAX:,}",
         )
-    # Checks the limits that generated arrivals have, too
+    # Apply the limits of generated arrivals
     Arrivals(trace.rate_per_s, played_s)
     if trace.expected > ARRIVALS_MAX:
-        raise _wrong(
-            path, f"{trace.expected:,} arrivals are more than {ARRIVALS_MAX:,}: name a lower --rate"
+        raise _invalid(
+            path, f"{trace.expected:,} arrivals are more than {ARRIVALS_MAX:,}: lower --rate"
         )
     return trace
 
 
-def _wrong(path: Path, why: str) -> DefiniteError:
+def _invalid(path: Path, why: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, f"--arrivals: {path}: {why}")

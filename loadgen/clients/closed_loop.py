@@ -45,7 +45,7 @@ class Pending(Protocol):
 
 
 class Port(Protocol):
-    """The part of a client that a driver needs."""
+    """The part of a client that a driver uses."""
 
     def submit(self, saga: str, data: Any, *, key: str) -> Pending:
         """Submit a transaction without waiting for its outcome."""

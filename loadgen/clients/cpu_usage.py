@@ -18,13 +18,7 @@ CLIENT = "client"
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """CPU times at one moment.
-
-    Attributes:
-        at_ns: by `time.perf_counter_ns`.
-        cpu_s: seconds of CPU since the start, by role.
-        busy: share of the machine's processors that was busy since the last sample, by any process.
-    """
+    """CPU seconds by role at `at_ns`, and the machine's busy share since the last sample."""
 
     at_ns: int
     cpu_s: Mapping[str, float]
@@ -33,14 +27,10 @@ class Sample:
 
 @dataclass(slots=True)
 class Usage:
-    """The CPU time that a run took.
+    """The user and system CPU seconds of a run, by role.
 
-    Attributes:
-        cpu_s: seconds of CPU, user and system, by role.
-        restarts: restarts of all actors.
-        notes: what could not be measured, for the user.
-        samples: the CPU times during the run.
-        deaths: when an actor's process was found gone (ns of `time.perf_counter_ns`), and its name.
+    `notes` tell the user what could not be measured. `deaths` has the time (`time.perf_counter_ns`)
+    and name of each actor whose process was found dead.
     """
 
     cpu_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
@@ -64,20 +54,16 @@ class _Watched:
 
 
 class Meter:
-    """Measures from its creation to `stop`.
+    """Measures from its creation to `stop`; calling `sample` limits what a kill can hide.
 
-    Calling `sample` in between limits how much CPU time of a killed process is lost.
-
-    Args:
-        statuses: returns the status of every actor; also called on the meter's own thread, which
-            `stop` joins.
+    `statuses` returns the status of every actor. It is also called on the meter's own thread.
     """
 
     def __init__(self, statuses: Callable[[], Sequence[Mapping[str, Any]]]) -> None:
         self._statuses = statuses
         # Its thread starts with the first actor that is gone
-        self._asker = ThreadPoolExecutor(1, "raytx-meter")
-        self._asked: Future[Sequence[Mapping[str, Any]]] | None = None
+        self._executor = ThreadPoolExecutor(1, "raytx-meter")
+        self._requested: Future[Sequence[Mapping[str, Any]]] | None = None
         self._watched: dict[int, _Watched] = {}
         self._missing: set[str] = set()
         self._notes: list[str] = []
@@ -88,8 +74,8 @@ class Meter:
         psutil.cpu_percent()
         first = statuses()
         self._restarts = _restarts(first)
-        self._look(first, from_birth=False)
-        self._look([{"role": CLIENT, "name": CLIENT, "pid": os.getpid()}], from_birth=False)
+        self._watch(first, from_birth=False)
+        self._watch([{"role": CLIENT, "name": CLIENT, "pid": os.getpid()}], from_birth=False)
         self._samples.append(Sample(time.perf_counter_ns(), self._spent(), 0.0))
 
     def sample(self) -> None:
@@ -103,9 +89,9 @@ class Meter:
             if not _read(watched):
                 self._missing.add(watched.name)
                 self._deaths.append((time.perf_counter_ns(), watched.name))
-        self._look_at_answer()
-        if self._missing and self._asked is None:
-            self._asked = self._asker.submit(self._statuses)
+        self._take_statuses()
+        if self._missing and self._requested is None:
+            self._requested = self._executor.submit(self._statuses)
         self._samples.append(
             Sample(time.perf_counter_ns(), self._spent(), psutil.cpu_percent() / 100)
         )
@@ -118,13 +104,12 @@ class Meter:
                 watched.ended = True
 
     def stop(self) -> Usage:
-        """Stop measuring and return the usage."""
-        self._asker.shutdown()
-        self._look_at_answer()
+        self._executor.shutdown()
+        self._take_statuses()
         for watched in self._counted():
             _read(watched)
         last = self._statuses()
-        self._look(last, from_birth=True)
+        self._watch(last, from_birth=True)
         return Usage(
             self._spent(),
             max(0, _restarts(last) - self._restarts),
@@ -138,10 +123,10 @@ class Meter:
             watched for watched in self._watched.values() if not watched.gone and not watched.ended
         ]
 
-    def _look_at_answer(self) -> None:
-        if self._asked is not None and self._asked.done():
-            answered, self._asked = self._asked, None
-            self._look(answered.result(), from_birth=True)
+    def _take_statuses(self) -> None:
+        if self._requested is not None and self._requested.done():
+            answered, self._requested = self._requested, None
+            self._watch(answered.result(), from_birth=True)
 
     def _spent(self) -> defaultdict[str, float]:
         cpu_s: defaultdict[str, float] = defaultdict(float)
@@ -149,7 +134,7 @@ class Meter:
             cpu_s[watched.role] += watched.last_s - watched.start_s
         return cpu_s
 
-    def _look(self, statuses: Sequence[Mapping[str, Any]], *, from_birth: bool) -> None:
+    def _watch(self, statuses: Sequence[Mapping[str, Any]], *, from_birth: bool) -> None:
         here = socket.gethostname()
         for status in statuses:
             pid, role, name = status["pid"], status["role"], status["name"]
@@ -170,8 +155,8 @@ class Meter:
                 if from_birth:
                     self.recovered += 1
                     self._note(
-                        f"{name} was restarted: its start is counted, the last moments of the old "
-                        "process are not"
+                        f"{name} was restarted: the CPU times include its startup, but not the "
+                        "last moments of the old process"
                     )
 
     def _note(self, note: str) -> None:

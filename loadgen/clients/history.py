@@ -10,17 +10,7 @@ a retry with the same key included. Its last event is one of
   may be killed at any time.
 
 Each driver process writes a file of its own; the files of several processes are read as one
-history::
-
-    with HistoryWriter(path, process="driver-1") as history:
-        number = history.invoke(key, saga="place_order", asked={"amount_minor": 5_100})
-        history.ok(number, outcome.transaction)
-        # or: history.done(number, handle), with the handle that is done
-        # or: history.fail(number, outcome.code, outcome.transaction)
-        # or: history.unknown(number, "E_PENDING")
-        history.note("killed", "shard-0")  # also: "recovered", "healed"
-    history = read_history([path, other_path])
-    report = check(history, data_dir, app, limits)  # raytx.loadgen.checker.check
+history.
 """
 
 from __future__ import annotations
@@ -51,8 +41,6 @@ CHECKED_FIELD = "amount_minor"
 
 
 class Call(StrEnum):
-    """The kind of a client's request."""
-
     SUBMIT = "submit"
     LOOKUP = "lookup"
     CANCEL = "cancel"
@@ -87,8 +75,6 @@ class Invoke(Event, tag="invoke", kw_only=True, gc=False):
 
 
 class Ok(Event, tag="ok", kw_only=True, gc=False):
-    """The transaction committed."""
-
     number: int
     transaction: str
 
@@ -102,8 +88,6 @@ class Fail(Event, tag="fail", kw_only=True, gc=False):
 
 
 class Unknown(Event, tag="unknown", kw_only=True, gc=False):
-    """The client got no outcome."""
-
     number: int
     code: str = ""
 
@@ -112,7 +96,6 @@ class Read(Event, tag="read", kw_only=True):
     """One snapshot of one service's database, taken while its owner was running.
 
     Attributes:
-        service: name of the service.
         held: units (or minor units) that prepared rows hold, by transaction, then by SKU (or
             account).
         books: stock or balances by SKU or account; integers by name.
@@ -137,14 +120,10 @@ Line = Opened | Closed | Invoke | Ok | Fail | Unknown | Read | Note
 
 
 class Operation(msgspec.Struct, gc=False):
-    """One request and its outcome.
+    """One request and its outcome, which is UNKNOWN if the history has no last event for it.
 
-    Attributes:
-        process: the process that made the request.
-        asked: what it was about, in integers.
-        outcome: the outcome; UNKNOWN if there is no last event.
-        transaction: id that the client got; empty if none.
-        invoked_ms, ended_ms: Unix ms; `ended_ms` is 0 if there is no last event.
+    `transaction` is empty if the client got none. Times are Unix ms; `ended_ms` is 0 without a last
+    event.
     """
 
     process: str
@@ -160,11 +139,10 @@ class Operation(msgspec.Struct, gc=False):
 
 
 class History(msgspec.Struct):
-    """Everything that clients did and saw, in the order of each file.
+    """The clients' requests and reads, in the order of each file.
 
-    Attributes:
-        killed: processes that did not close their file, so that their last operations may be
-            missing.
+    `killed` names the processes that did not close their file, so their last operations may be
+    missing.
     """
 
     operations: list[Operation] = msgspec.field(default_factory=list)
@@ -173,7 +151,6 @@ class History(msgspec.Struct):
     killed: list[str] = msgspec.field(default_factory=list)
 
     def noted(self, what: str) -> list[Note]:
-        """Return the notes of one kind."""
         return [note for note in self.notes if note.what == what]
 
 
@@ -187,12 +164,9 @@ class DoneHandle(Protocol):
 class HistoryWriter:
     """Appends the events of one process to a file; thread-safe.
 
-    Lines are buffered and written every 512 lines or half a second. What a killed process had not
-    written is read as unknown, never as a request that was not made.
-
-    Args:
-        path: appended to; created if missing.
-        process: name of this process, unique among those whose histories are read together.
+    Lines are buffered and written every 512 lines or half a second. An outcome that a killed
+    process had not written is read as unknown. The name `process` must be unique among the
+    histories that are read together.
     """
 
     def __init__(self, path: Path, process: str) -> None:
@@ -219,24 +193,13 @@ class HistoryWriter:
         saga: str = "",
         asked: Mapping[str, int] | None = None,
     ) -> int:
-        """Record a request that is about to be sent.
-
-        Args:
-            key: its idempotency key.
-            call: kind of the request.
-            saga: name of the saga, for a submit.
-            asked: values that the checker compares with what was stored, such as `amount_minor`.
-
-        Returns:
-            The operation's number, for the event that ends it.
-        """
+        """Record a request that is about to be sent; return the number for its last event."""
         number = next(self._numbers)
         values = dict(asked or {})
         self._add(Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values))
         return number
 
     def ok(self, number: int, transaction: str) -> None:
-        """Record that the transaction committed."""
         self._add(Ok(*_now(), number=number, transaction=transaction))
 
     def fail(self, number: int, code: str, transaction: str = "") -> None:
@@ -244,11 +207,9 @@ class HistoryWriter:
         self._add(Fail(*_now(), number=number, code=code, transaction=transaction))
 
     def unknown(self, number: int, code: str = "") -> None:
-        """Record that the client got no outcome."""
         self._add(Unknown(*_now(), number=number, code=code))
 
     def done(self, number: int, handle: DoneHandle) -> None:
-        """Record the outcome of a handle that is done."""
         try:
             outcome = handle.outcome(timeout_s=0)
         except DefiniteError as error:
@@ -269,7 +230,6 @@ class HistoryWriter:
         books: Mapping[str, dict[str, int]],
         phases: Mapping[str, str],
     ) -> None:
-        """Record what one snapshot showed; see `Read`."""
         self._add(
             Read(*_now(), service=service, held=dict(held), books=dict(books), phases=dict(phases))
         )
@@ -312,9 +272,6 @@ class HistoryWriter:
 
 def read_history(paths: Iterable[Path]) -> History:
     """Read the history that one or several processes wrote.
-
-    Args:
-        paths: their files.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when a line in the middle of a file cannot be read.
@@ -423,19 +380,13 @@ def _now() -> tuple[int, int]:
 
 
 class RecordedClient:
-    """Submits through a client and records it; a driver's `Port`.
-
-    Args:
-        client: the client.
-        history: records the requests.
-    """
+    """A driver's `Port` that records every request and its outcome in the history."""
 
     def __init__(self, client: Client, history: HistoryWriter) -> None:
         self.deployment, self.history = client.deployment, history
         self._client = client
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        """Submit, and record the request and its outcome, or what the client raises."""
         asked = (
             {CHECKED_FIELD: data[CHECKED_FIELD]}
             if isinstance(data, dict) and CHECKED_FIELD in data
@@ -456,22 +407,14 @@ class RecordedClient:
 
 
 class Histories:
-    """History files of a run: one of this process, and more for other processes.
-
-    Args:
-        main: this process's file; it is empty.
-    """
+    """The history files of a run: `main` for this process, and more for driver processes."""
 
     def __init__(self, main: Path) -> None:
         self.main = main
         self.all = [main]
 
     def more(self, number: int) -> list[Path]:
-        """Create files for more processes.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT when one exists already.
-        """
+        """Create files for more processes; raise E_INVALID_INPUT if one exists."""
         begin = len(self.all) - 1
         made = [self.main.with_name(f"{self.main.name}.{begin + index}") for index in range(number)]
         for path in made:
@@ -482,14 +425,10 @@ class Histories:
 
 @contextmanager
 def histories(kept: Path | None) -> Iterator[Histories]:
-    """Provide the history files of a run.
-
-    Args:
-        kept: a new file, which is kept with those of other processes next to it, unless they are
-            empty; None: temporary files.
+    """Provide the history files of a run, which are temporary unless `kept` names a new file.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT when the file cannot be created, or exists already.
+        DefiniteError: E_INVALID_INPUT when the file exists or cannot be created.
     """
     with ExitStack() as stack:
         if kept is None:

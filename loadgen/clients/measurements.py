@@ -44,7 +44,6 @@ class Counts:
             self.rejected_by_code[code] += times
 
     def take(self, other: Counts) -> None:
-        """Add the counts of another one."""
         self.outcomes.update(other.outcomes)
         self.aborted_by_code.update(other.aborted_by_code)
         self.rejected_by_code.update(other.rejected_by_code)
@@ -55,7 +54,6 @@ class Second:
     """One second of a run; outcomes count in the second in which they arrived.
 
     Attributes:
-        outcomes: outcomes of all sagas.
         latencies_us: number of orders by latency, rounded down to within 1 %.
         in_flight: transactions in flight at its end.
         offered: transactions that were due to arrive in it, in an open loop.
@@ -78,7 +76,6 @@ class Tally:
     """The counts of a run.
 
     Attributes:
-        orders_are: sagas that count as orders.
         by_saga: all outcomes, the warm-up included.
         latencies: microseconds from submit (or intended arrival) to outcome of the orders that
             began after the warm-up; for an order without an outcome, the time that was waited for
@@ -108,7 +105,6 @@ class Tally:
     lateness_us: Counter[int] = field(default_factory=Counter)
 
     def of(self, saga: str) -> Counts:
-        """Return the counts of one saga."""
         found = self.by_saga.get(saga)
         if found is None:
             found = self.by_saga[saga] = Counts()
@@ -116,7 +112,6 @@ class Tally:
 
     @property
     def orders(self) -> Counts:
-        """Return the counts of all orders."""
         found = Counts()
         for saga in self.orders_are & self.by_saga.keys():
             found.take(self.by_saga[saga])
@@ -128,13 +123,7 @@ class Tally:
         return self.ended_in_window / self.window_s if self.window_s > 0 else 0.0
 
     def record(self, latencies_us: array[int], second: int, *, warm: bool) -> None:
-        """Record latencies of orders.
-
-        Args:
-            latencies_us: in microseconds.
-            second: the second in which the outcomes arrived.
-            warm: whether the orders began after the warm-up; else only that second shows them.
-        """
+        """Record latencies under the second of their outcomes; in the totals only if `warm`."""
         shown = self.second(second).latencies_us
         for latency_us, times in Counter(
             [_rounded(value, _FINE_BITS) for value in latencies_us]
@@ -144,7 +133,6 @@ class Tally:
                 self.latencies.record_value(latency_us, times)
 
     def record_lateness(self, late_us: array[int]) -> None:
-        """Record how late an open loop submitted each transaction, in microseconds."""
         self.lateness_us.update([_rounded(value, _FINE_BITS) for value in late_us])
 
     def lateness_ms(self, percent: float) -> float:

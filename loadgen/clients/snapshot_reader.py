@@ -64,7 +64,7 @@ class Balance(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """What one snapshot showed; see `raytx.loadgen.clients.history.Read`."""
+    """The contents of one snapshot; see `history.Read`."""
 
     held: dict[str, dict[str, int]]
     books: dict[str, dict[str, int]]
@@ -72,12 +72,7 @@ class Seen(NamedTuple):
 
 
 class View:
-    """Reads the snapshots of one service and remembers the orders that it follows.
-
-    Args:
-        service: inventory, payment or shipping.
-        seed: of the choice among the SKUs or accounts with something held.
-    """
+    """Reads the snapshots of one service and remembers the orders that it follows."""
 
     def __init__(self, service: str, seed: int = 1) -> None:
         self._operation, self._units, self._balances, self._key, self._phase = _SERVICES[service]
@@ -86,7 +81,6 @@ class View:
         self._followed: dict[str, int] = {}
 
     def look(self, snapshot: Watchable) -> Seen:
-        """Read one snapshot."""
         rows = [row for row in snapshot.held() if row.operation == self._operation]
         units = {row.transaction: self._units(row.request) for row in rows}
         names = sorted({name for held in units.values() for name in held})
@@ -113,15 +107,7 @@ class View:
 
 
 class SnapshotWatcher:
-    """Reads every service repeatedly on a thread of its own, while in the context.
-
-    Args:
-        data_dir: data directory of the running deployment.
-        app: the app that runs there.
-        history: gets a read event for every snapshot that showed anything.
-        pause_s: minimum time between two rounds.
-        seed: of the choice among the SKUs or accounts with something held.
-    """
+    """While in the context, a thread reads every service, in rounds at least `pause_s` apart."""
 
     def __init__(
         self,
@@ -147,13 +133,13 @@ class SnapshotWatcher:
         self._stop.set()
         self._thread.join()
         if self._failure is not None and error is None:
-            # Without reads the check would find nothing wrong
+            # Without reads, the check would pass vacuously
             raise self._failure
 
     def _run(self) -> None:
         try:
             self._watch()
-        except Exception as error:  # noqa: BLE001 - handed to the thread that leaves
+        except Exception as error:  # noqa: BLE001 - `__exit__` raises it
             self._failure = error
 
     def _watch(self) -> None:

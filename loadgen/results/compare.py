@@ -30,12 +30,7 @@ class Row(NamedTuple):
 
 
 class Comparison:
-    """The values and the differing settings of two results.
-
-    Args:
-        first: the base of the ratios.
-        second: the other result.
-    """
+    """The values and the differing settings of two results."""
 
     def __init__(self, first: LoadResult, second: LoadResult) -> None:
         self._first, self._second = first, second
@@ -48,7 +43,6 @@ class Comparison:
         }
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data."""
         return {
             "runs": [self._first.run, self._second.run],
             "ok": [self._first.ok, self._second.ok],
@@ -64,7 +58,6 @@ class Comparison:
         }
 
     def render(self) -> RenderableType:
-        """Return tables for a terminal."""
         table = Table("what", f"A {self._first.run}", f"B {self._second.run}", "B / A")
         for row in self.rows:
             ratio = "" if row.ratio is None else f"{row.ratio:.2f}"

@@ -77,11 +77,7 @@ Plot = Callable[["Axes", LoadResult], None]
 
 
 def check_library() -> None:
-    """Check that the plots can be drawn.
-
-    Raises:
-        DefiniteError: E_CONFIG when matplotlib is missing.
-    """
+    """Raise E_CONFIG if matplotlib is missing."""
     try:
         import matplotlib  # noqa: F401, ICN001, PLC0415 - an extra, and slow to import
     except ImportError:
@@ -92,16 +88,7 @@ def check_library() -> None:
 
 
 def write_report(result: LoadResult, path: Path) -> None:
-    """Write the page.
-
-    Args:
-        result: result of the run.
-        path: the file, which is replaced if it exists.
-
-    Raises:
-        DefiniteError: E_CONFIG when matplotlib is missing; E_INVALID_INPUT when the file cannot be
-            written.
-    """
+    """Write or replace the page; raise E_INVALID_INPUT if the file cannot be written."""
     check_library()
     plots = "".join(
         f"<figure><h2>{escape(title)}</h2>{_svg(plot, result)}</figure>"
@@ -152,7 +139,7 @@ def _outcomes(result: LoadResult) -> list[tuple[str, Any]]:
         ("rejected", f"{result.rejected:,}"),
         ("unknown", f"{result.unknown:,}"),
         ("retried submits", f"{result.repeats:,}"),
-        ("restarts of actors", f"{result.restarts:,}"),
+        ("actor restarts", f"{result.restarts:,}"),
     ]
 
 
@@ -208,7 +195,7 @@ def _plots(result: LoadResult) -> list[tuple[str, Plot]]:
     if any(second.cpu_share for second in result.seconds):
         found.append(("Processors used", _utilisation))
     if result.capacity is not None:
-        found.append(("Search for the capacity", _capacity))
+        found.append(("Capacity search", _capacity))
     return found
 
 

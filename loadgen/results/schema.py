@@ -153,7 +153,7 @@ class _InterpretedSettings(BaseModel):
 
 
 class _Interpreted(BaseModel):
-    """What page and comparison read from the fields that a result keeps as they were written."""
+    """Validates the free-form fields that the page and the comparison interpret."""
 
     settings: _InterpretedSettings
     latency_histogram: str

@@ -61,12 +61,11 @@ class Summary:
     Attributes:
         run: the token in the run's ids and keys.
         placed: totals of orders, lines, units and minor units that were placed.
-        check: the result of checking the history.
         skipped_returns: returns whose order did not commit.
         unmatched_return_lines: credit note lines without an earlier sale that fits; None: returns
             were not asked for.
         rows: the trace's rows, read and skipped by reason; None: the orders were generated.
-        settings: what the run was asked to do.
+        settings: the plan's options and the deployment's settings.
         capacity: the result of a capacity search; the other values are those of its last run.
         begin_ns: when the run's first second began, by `time.perf_counter_ns`.
         began_at: the same in local time, ISO 8601 with the UTC offset.
@@ -238,7 +237,6 @@ class Summary:
         }
 
     def render(self) -> RenderableType:
-        """Return tables for a terminal."""
         parts: list[RenderableType] = [self._metrics(), self._outcomes()]
         parts += [f"note: {escape(note)}" for note in self.all_notes()]
         parts += [] if self.chaos is None else [self.chaos.render()]
@@ -339,11 +337,6 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
 
     CPU and the busy share are those of the whole second; in the last one, those up to the last
     sample. They are unknown (no roles, None) where samples are more than a second apart.
-
-    Args:
-        tally: the run's counts.
-        usage: its CPU times.
-        begin_ns: start of the run by `time.perf_counter_ns`.
     """
     timeline = _CpuTimeline(usage.samples)
     found = []
@@ -373,13 +366,7 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
 def marks_of(
     usage: Usage, begin_ns: int, faults: Sequence[tuple[int, str]] = ()
 ) -> list[dict[str, Any]]:
-    """Return the events of the deployment: injected faults, or without them the deaths found.
-
-    Args:
-        usage: the run's CPU times and deaths.
-        begin_ns: start of the run by `time.perf_counter_ns`.
-        faults: time by the same clock, and description, of each fault.
-    """
+    """Return the injected faults (time and description), or else the observed actor deaths."""
     marks = list(faults) or [(at_ns, f"{name} gone") for at_ns, name in usage.deaths]
     return [
         {"at_s": round((at_ns - begin_ns) / NS, 3), "what": what} for at_ns, what in sorted(marks)

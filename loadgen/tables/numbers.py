@@ -17,8 +17,6 @@ POINT, COMMA = ".", ","
 
 
 class DecimalMark(StrEnum):
-    """The character before the decimals."""
-
     POINT = "point"
     COMMA = "comma"
 
@@ -46,12 +44,10 @@ class AmbiguousError(ValueError):
 
 
 class Numbers:
-    """The numbers of one table.
+    """Parses the numbers of one table, whose `decimal` mark is given or else inferred.
 
-    Args:
-        decimal: character before the decimals; None: determined by the table's numbers.
-        point: read an ambiguous 1.234 with a decimal point: where commas separate cells, a decimal
-            comma is unlikely.
+    With `point`, an ambiguous 1.234 has a decimal point: where commas separate cells, a decimal
+    comma is unlikely.
     """
 
     def __init__(self, decimal: str | None = None, *, point: bool = False) -> None:
@@ -60,12 +56,7 @@ class Numbers:
         self._marks_seen: Counter[str] = Counter()
 
     def learn(self, texts: Iterable[str], *, whole: bool = False) -> None:
-        """Note the decimal mark of numbers that can be read in only one way.
-
-        Args:
-            texts: cells of one column.
-            whole: the column has whole numbers only, so that 1,450 is a thousand and more.
-        """
+        """Note the decimal mark of a column's unambiguous numbers; if `whole`, 1,450 is 1450."""
         self._marks_seen.update(
             marks[0] for text in texts if len(marks := _marks(_readings(text), whole=whole)) == 1
         )

@@ -1,6 +1,6 @@
-"""Open a file as tables: the sheets of a workbook, or a text split by each separator.
+"""Open a file as tables: the sheets of a workbook, or a text split by each possible separator.
 
-The reader of a kind of table chooses the right one.
+The file may be compressed. The reader of a trace or of arrivals chooses among the tables.
 """
 
 from __future__ import annotations
@@ -45,13 +45,7 @@ class Row(NamedTuple):
 
 
 def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator[Row]:
-    """Yield the rows of a text.
-
-    Args:
-        lines: lines of the text, with their ends.
-        separator: separator of the cells.
-        first: number of the first line.
-    """
+    """Yield the rows of a text from line number `first`; an unclosed quote affects one line."""
     left, number = _Lines(lines), first
     for line in left:
         if '"' not in line:
@@ -70,8 +64,6 @@ def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator
 
 
 class _Lines:
-    """Lines, some of which may be put back."""
-
     def __init__(self, lines: Iterable[str]) -> None:
         self._lines = iter(lines)
         self._back: list[str] = []
@@ -160,7 +152,7 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
 
     Raises:
         TableError: an archive of several files, or one that cannot be opened here.
-        OSError: and what else is in `READ_ERRORS`.
+        OSError: or another of `READ_ERRORS`.
     """
     with ExitStack() as opened:
         file: io.BufferedReader = opened.enter_context(path.open("rb"))
@@ -179,18 +171,9 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
 
 
 def as_text(file: io.BufferedReader, encoding: str | None) -> io.TextIOWrapper:
-    """Return the file's text.
+    """Decode a file by its byte-order mark, else by `encoding`, else as UTF-8 or UTF-16.
 
-    Bytes that are invalid in the encoding become lone surrogates, since only cells that are used
-    have to be valid.
-
-    Args:
-        file: its bytes.
-        encoding: encoding of a file without a byte-order mark; None: UTF-8, or UTF-16 if every
-            other byte is 0.
-
-    Raises:
-        TableError: there is no such encoding.
+    Invalid bytes become lone surrogates, since only the cells that are used have to be valid.
     """
     head = file.peek(_HEAD)[:_HEAD]
     marked = next((name for mark, name in _MARKS if head.startswith(mark)), None)
@@ -260,16 +243,7 @@ _MISSING: Final = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableFormat:
-    """The format of a table, where the file leaves it open.
-
-    Attributes:
-        encoding: of a text without a byte-order mark; None: UTF-8.
-        decimal: character before the decimals.
-        date_order: of dates such as 03/04/05.
-        time_unit: of numeric times.
-        sheet: of a workbook that has several.
-        columns: names in the file by standard name.
-    """
+    """The user's options for what cannot be detected; `columns` is keyed by standard name."""
 
     encoding: str | None = None
     decimal: str | None = None
@@ -305,7 +279,7 @@ def open_tables(path: Path, form: TableFormat) -> Iterator[Sequence[Table]]:
     """Yield the ways to read a file: the sheets of a workbook, or a text by each separator.
 
     Raises:
-        TableError: it is not a table; and what is in `READ_ERRORS`.
+        TableError: it is not a table; also any of `READ_ERRORS`.
     """
     with open_table_file(path) as (file, is_workbook):
         if is_workbook:
@@ -330,11 +304,7 @@ def plain_name(name: str) -> str:
 
 
 def check_text(cell: str) -> str:
-    """Return a cell that is used.
-
-    Raises:
-        ValueError: it has bytes that are invalid in the file's encoding.
-    """
+    """Return a cell; raise ValueError if it has bytes that are invalid in the file's encoding."""
     if not cell.isascii():
         try:
             cell.encode()
@@ -392,15 +362,7 @@ _MILLISECOND = timedelta(milliseconds=1)
 
 
 def read_sheets(data: bytes, wanted: str | None) -> list[tuple[str, Callable[[], Iterator[Row]]]]:
-    """Return names and rows of the sheets.
-
-    Args:
-        data: the whole workbook.
-        wanted: the only one that is read; None: all.
-
-    Raises:
-        TableError: it cannot be read, or has no such sheet.
-    """
+    """Return the names and rows of a workbook's sheets (xlsx, xlsb, xls, ods), or of one."""
     # Imported only for workbooks, since most tables are text
     from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum  # noqa: PLC0415
 
@@ -428,8 +390,8 @@ def _rows(sheet: CalamineSheet) -> Iterator[Row]:
 
 def _text(cell: Any) -> str:
     if isinstance(cell, float):
-        # A fourth decimal prevents that 1.234 is read as a thousand: other cells of the column may
-        # be numbers saved as text
+        # A fourth decimal keeps 1.234 from being read as 1234: other cells of the column may be
+        # numbers saved as text
         return (
             str(int(cell))
             if cell.is_integer()

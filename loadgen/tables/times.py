@@ -92,11 +92,8 @@ _DATES: Final = {
 class Times:
     """A column of rising times.
 
-    Args:
-        numbers: parser of the table's numbers, since times may be numbers.
-        order: of dates; None: determined by the rows.
-        unit: of numbers; None: seconds, unless they are too large or look like a spreadsheet's
-            dates.
+    Without an `order`, the rows determine it. Without a `unit`, numbers are seconds, unless they
+    are too large or look like a spreadsheet's dates.
     """
 
     def __init__(
@@ -112,11 +109,7 @@ class Times:
         self._first = ""
 
     def add(self, text: str) -> None:
-        """Add the time of the next row.
-
-        Raises:
-            ValueError: it is not a time, or earlier than the last one.
-        """
+        """Add the next row's time; raise ValueError if it is invalid or earlier than the last."""
         text = text.strip()
         self._first = self._first or text
         failed: list[tuple[DateOrder | None, ValueError]] = []
@@ -131,11 +124,7 @@ class Times:
             del self._ways[order]
 
     def offsets_ns(self) -> array[int]:
-        """Return all times from the first one.
-
-        Raises:
-            ValueError: they are ambiguous; the text names the option that decides.
-        """
+        """Return all times relative to the first; raise ValueError if they are ambiguous."""
         dates = {
             order: _from_first(found)
             for order, (_, found) in self._ways.items()

@@ -19,7 +19,7 @@ class Line(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What a number of orders needs: units by SKU, pence by customer, and the totals."""
+    """The units by SKU, pence by customer and totals that a number of orders needs."""
 
     units_by_sku: dict[str, int]
     minor_by_customer: dict[str, int]
@@ -79,15 +79,12 @@ class Baskets:
         return found
 
     def invoice(self, position: int) -> str:
-        """Return the order's name in its source."""
         return self._invoices[position]
 
     def customer(self, position: int) -> str:
-        """Return the customer."""
         return self._customers.texts[self._customer[position]]
 
     def country(self, position: int) -> str:
-        """Return the country that it is shipped to."""
         return self._countries.texts[self._country[position]]
 
     def lines(self, position: int) -> list[Line]:
@@ -102,7 +99,7 @@ class Baskets:
         ]
 
     def demand(self, orders: int) -> Demand:
-        """Return what the first `orders` orders need; the sequence repeats if it is shorter."""
+        """Return the demand of the first `orders` orders; the sequence repeats if it is shorter."""
         rounds, rest = divmod(orders, len(self)) if len(self) else (0, 0)
         stock: Counter[str] = Counter()
         credit: Counter[str] = Counter()

@@ -22,19 +22,9 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 
 
 def take_samples(data: Path, number: int) -> int:
-    """Reserve examples for a run, so that no other run on the data directory places the same ones.
+    """Reserve `number` examples that no other run will place; return the number of the first.
 
-    The log cannot tell which examples were placed: it knows nothing of orders that were refused.
-
-    Args:
-        data: data directory of a deployment.
-        number: how many the run may place.
-
-    Returns:
-        The number of the first one.
-
-    Raises:
-        DefiniteError: E_DATA_DIR when the reservation cannot be stored.
+    The log cannot tell which examples were placed, because it has no record of refused orders.
     """
     path = place_at(data).path / NEXT_SAMPLE
     try:
@@ -63,15 +53,7 @@ def _last_record(data: Path) -> int:
 
 
 class Samples:
-    """The examples of a saga, from a given number on; see `Source`.
-
-    Args:
-        app: the app that has the saga.
-        saga: a saga with an `example`.
-        orders: how many to place.
-        run: token in the keys.
-        first: number of the first example, see `take_samples`.
-        step: distance between two examples, where several processes share them.
+    """A `Source` of a saga's examples from `first` on; processes that share them take a `step`.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION when the saga has no valid example, or the app's opening is
@@ -88,19 +70,16 @@ class Samples:
 
     @property
     def orders_are(self) -> frozenset[str]:
-        """See `Source.orders_are`."""
         return frozenset({self._saga.name})
 
     def feed(self) -> NumberedFeed:
-        """See `Source.feed`."""
         return NumberedFeed(self._work, self.orders)
 
     def opening(self) -> AppOpeningFeed:
-        """See `Source.opening`."""
         return AppOpeningFeed(self._opening)
 
     def contents(self, orders: int) -> dict[str, int]:  # noqa: ARG002 - part of the port
-        """Return nothing: what the inputs contain is known to the app only."""
+        """Return no totals: only the app knows what its inputs contain."""
         return {}
 
     def _work(self, number: int) -> Work:
@@ -124,16 +103,9 @@ class _Entry(NamedTuple):
 
 
 class AppOpeningFeed:
-    """The transactions of an app's `opening`, one after the other.
+    """The transactions of an app's `opening`, in sequence; `settle` raises unless each commits.
 
     Their keys are the same in every run, so they take effect once per data directory.
-
-    Args:
-        opening: see `App.opening_inputs`.
-
-    Raises:
-        DefiniteError: from `settle`, with the code of the transaction that did not commit; no order
-            has been placed.
     """
 
     def __init__(self, opening: Sequence[tuple[Saga, BaseModel]]) -> None:
@@ -144,19 +116,16 @@ class AppOpeningFeed:
         self._next, self._waiting = 0, False
 
     def take(self) -> Work | None:
-        """See `Feed.take`."""
         if self._waiting or self._next == len(self._entries):
             return None
         self._waiting = True
         return self.again(self._next)
 
     def again(self, number: int) -> Work:
-        """See `Feed.again`."""
         entry = self._entries[number]
         return Work(number, entry.saga, entry.key, entry.input)
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
-        """See `Feed.settle`."""
         if answer is not Answer.COMMITTED:
             raise DefiniteError(
                 code or ErrorCode.UNREACHABLE,

@@ -1,6 +1,7 @@
 """Read a shop's orders, a table with the columns of "Online Retail", into baskets.
 
-Credit notes are read as well; rows that are neither are counted by reason.
+Credit notes are read too, and matched to the orders that they refund, since nothing in the data
+links the two. All other rows are counted by the reason for skipping them.
 
 Columns and peculiarities: D. Chen, "Online Retail", UCI Machine Learning Repository, 2015,
 doi:10.24432/C5BW33 (CC BY 4.0).
@@ -142,8 +143,6 @@ class _BadRowError(Exception):
 
 
 class _BadCellError(_BadRowError):
-    """A cell that cannot be parsed."""
-
     def __init__(self, column: str, problem: str) -> None:
         super().__init__(f"column {column}: {problem}")
 
@@ -155,14 +154,9 @@ def read_trace(
     orders_max: int | None = None,
     form: TableFormat | None = None,
 ) -> Trace:
-    """Read a trace.
+    """Read a trace; with `skip_bad`, count the rows that cannot be parsed instead of raising.
 
-    Args:
-        path: a table with a header, as text or a workbook, perhaps compressed.
-        skip_bad: count rows that cannot be parsed instead of raising.
-        orders_max: number of orders that are needed, from the first; if the file is sorted by
-            invoice, the rest is not read.
-        form: its format, where the file leaves it open.
+    If the file is sorted by invoice, reading stops after the first `orders_max` orders.
 
     Raises:
         DefiniteError: E_TRACE_ROW naming row and column, E_INVALID_INPUT when the file cannot be
@@ -215,7 +209,7 @@ def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
     nearest: tuple[list[str], Row] | None = None
     for table in tables:
         for row in table.head:
-            at = tuple(_place(row.cells, name, form.columns.get(name)) for name in COLUMNS)
+            at = tuple(_position(row.cells, name, form.columns.get(name)) for name in COLUMNS)
             missing = [
                 name
                 for name, place in zip(COLUMNS, at, strict=True)
@@ -249,7 +243,7 @@ def _no_header(nearest: tuple[list[str], Row] | None) -> NoReturn:
     )
 
 
-def _place(cells: Sequence[str], name: str, chosen: str | None) -> int:
+def _position(cells: Sequence[str], name: str, chosen: str | None) -> int:
     """Return the position of a column by its standard name, else by another known name; or -1."""
     stripped = [cell.strip() for cell in cells]
     wanted = chosen or name
@@ -285,7 +279,6 @@ class _Sorter:
         self._sequence = _Sequence(header)
 
     def add(self, row: Row) -> None:
-        """Add one row below the header."""
         self.trace.rows += 1
         try:
             reason = self._sort(row)
@@ -302,7 +295,6 @@ class _Sorter:
         return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 
     def finish(self) -> Trace:
-        """Return the trace after the last row."""
         skus = list(self._skus)
         for invoice in list(self._orders):
             customer, country, numbers = self._orders.pop(invoice)
@@ -373,7 +365,6 @@ class _Sequence:
         self._changes = dict.fromkeys(_columns_of_lines(header), 0)
 
     def add(self, invoice: int, cells: Sequence[str]) -> None:
-        """Note the first row of the next order."""
         self._orders += 1
         self._fallen += invoice < self._invoice
         for at in self._changes:
@@ -487,13 +478,9 @@ def _country(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Return:
-    """The part of one credit note that refunds one order.
+    """The part of a credit note that refunds the basket at position `order`.
 
-    Attributes:
-        note: the credit note's invoice number.
-        after: number of orders before it, in file order.
-        order: position of the order among the baskets.
-        lines: the returned goods.
+    `after` is the number of orders before the note, in file order.
     """
 
     note: str

@@ -115,8 +115,6 @@ class LineRange:
 
 
 class OrderProfile(StrEnum):
-    """Which orders are generated."""
-
     # As measured at a real shop
     RETAIL = "retail"
     # One to three lines of one unit; every SKU and customer is equally likely
@@ -146,14 +144,9 @@ def make_baskets(
     *,
     part: int = 0,
 ) -> Baskets:
-    """Generate orders; the same arguments give the same orders.
+    """Generate up to `DISTINCT_MAX` orders; the same arguments give the same orders.
 
-    Args:
-        orders: how many; at most `DISTINCT_MAX` are generated.
-        seed: of every draw.
-        lines: overrides the number of lines per order.
-        profile: the profile of the orders.
-        part: number of the process that places them; each has other orders of the same shop.
+    Each `part` (a driver process) gets different orders of the same shop.
     """
     draw = random.Random(f"{seed + part}/orders")
     shop: _Catalogue = (
@@ -182,11 +175,9 @@ class _Even:
         self._prices = [draw.randint(100, 999) for _ in self._skus]
 
     def customer(self, draw: random.Random) -> tuple[str, str]:
-        """Return any customer, in the shop's own country."""
         return str(12_346 + draw.randrange(CUSTOMERS)), COUNTRIES[0][0]
 
     def line(self, draw: random.Random) -> Line:
-        """Return one unit of any SKU."""
         number = draw.randrange(len(self._skus))
         return Line(self._skus[number], 1, self._prices[number])
 
@@ -247,11 +238,7 @@ def _at(curve: Curve, probability: float, *, linear: bool = False) -> float:
 
 
 def parse_lines(text: str | None) -> LineRange | None:
-    """Return the lines per generated order from `1-3`, or `2` for exactly two.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT.
-    """
+    """Parse `--lines`: a range such as `1-3`, or `2` for exactly two."""
     if text is None:
         return None
     found = _LINE_RANGE.fullmatch(text)

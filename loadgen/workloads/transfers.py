@@ -20,14 +20,7 @@ TRANSFER, TRANSFER_BACK, OPEN_ACCOUNTS = "transfer", "transfer_back", "open_acco
 
 
 class Transfers:
-    """The transfers of a run, by number; see `Source`.
-
-    Args:
-        orders: how many.
-        run: token that makes ids and keys unique on the data directory.
-        seed: of payers, payees and amounts.
-        share: initial balance of an account as a share of what it pays; None: enough.
-    """
+    """A `Source` of transfers; each account opens with `share` of what it pays, or with enough."""
 
     orders_are: Final = frozenset({TRANSFER, TRANSFER_BACK})
 
@@ -40,17 +33,14 @@ class Transfers:
         ]
 
     def feed(self) -> NumberedFeed:
-        """See `Source.feed`."""
         return NumberedFeed(self.work, self.orders)
 
     def opening(self) -> SeedDataFeed:
-        """See `Source.opening`."""
         inputs = [{"north": lines} for lines in in_chunks(self._lines(0))]
         inputs += [{"south": lines} for lines in in_chunks(self._lines(1))]
         return SeedDataFeed(self.run, inputs, OPEN_ACCOUNTS)
 
     def contents(self, orders: int) -> dict[str, int]:
-        """See `Source.contents`."""
         rounds, rest = divmod(orders, len(self._distinct) or 1)
         whole = sum(amount_minor for _, _, amount_minor in self._distinct) if rounds else 0
         return {
@@ -59,7 +49,6 @@ class Transfers:
         }
 
     def work(self, number: int) -> Work:
-        """Return the transfer with that number."""
         payer, payee, amount_minor = self._distinct[number % len(self._distinct)]
         key = f"{self.run}-{number}"
         return Work(

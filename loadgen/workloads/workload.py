@@ -62,7 +62,7 @@ class Feed(Protocol):
         """Take the outcome of a transaction."""
 
 
-class OrderlyFeed(Feed, Protocol):
+class SourceFeed(Feed, Protocol):
     """The feed of a source."""
 
     @property
@@ -85,7 +85,7 @@ class Source(Protocol):
     def orders_are(self) -> frozenset[str]:
         """Return the sagas that count as orders."""
 
-    def feed(self) -> OrderlyFeed:
+    def feed(self) -> SourceFeed:
         """Return the transactions, from the first one."""
 
     def opening(self) -> Feed:
@@ -96,12 +96,7 @@ class Source(Protocol):
 
 
 class NumberedFeed:
-    """A feed of transactions that do not depend on each other.
-
-    Args:
-        work: makes the transaction with a given number.
-        orders: how many.
-    """
+    """A feed of transactions that do not depend on each other."""
 
     skipped = 0
 
@@ -110,18 +105,16 @@ class NumberedFeed:
         self._next = 0
 
     def take(self) -> Work | None:
-        """See `Feed.take`."""
         if self._next == self._orders:
             return None
         self._next += 1
         return self._work(self._next - 1)
 
     def again(self, number: int) -> Work:
-        """See `Feed.again`."""
         return self._work(number)
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
-        """See `Feed.settle`; no other transaction depends on it."""
+        """Do nothing: no other transaction depends on the outcome."""
 
 
 def new_run() -> str:
@@ -131,14 +124,10 @@ def new_run() -> str:
 
 
 class Workload:
-    """The transactions of a run, by number: orders first, then the returns.
+    """A `Source` of the shop's transactions, by number: orders first, then the returns.
 
-    Args:
-        baskets: contents; repeated with new ids if `orders` is larger.
-        orders: how many orders to place.
-        run: token that makes ids and keys unique on the data directory.
-        returns: the returns, in file order.
-        stock_share: initial stock as a share of what the orders need; None: enough.
+    The baskets repeat with new ids if there are more `orders`. The token `run` makes ids and keys
+    unique on the data directory. The initial stock is `stock_share` of the demand, or enough.
     """
 
     def __init__(
@@ -163,24 +152,19 @@ class Workload:
 
     @property
     def orders_are(self) -> frozenset[str]:
-        """See `Source.orders_are`."""
         return frozenset({PLACE_ORDER})
 
     def feed(self) -> OrderFeed:
-        """See `Source.feed`."""
         return OrderFeed(self)
 
     def opening(self) -> SeedDataFeed:
-        """See `Source.opening`."""
         return SeedDataFeed(self.run, self.seed_inputs())
 
     def contents(self, orders: int) -> dict[str, int]:
-        """See `Source.contents`."""
         demand = self.demand if orders == self.orders else self.baskets.demand(orders)
         return {"lines": demand.lines, "units": demand.units, "amount_minor": demand.amount_minor}
 
     def work(self, number: int) -> Work:
-        """Return the transaction with that number."""
         return self._order(number) if number < self.orders else self._return(number - self.orders)
 
     def seed_inputs(self) -> list[dict[str, Any]]:
@@ -247,7 +231,7 @@ class Workload:
 
 
 class OrderFeed:
-    """Orders in sequence; each return at its place, but only after its order has committed.
+    """Orders in sequence; each return at its position, but only after its order has committed.
 
     Attributes:
         outcomes: outcome (`Answer`) of every order that was taken, by number; one byte each.
@@ -263,7 +247,6 @@ class OrderFeed:
         self._waiting: dict[int, list[int]] = {}
 
     def take(self) -> Work | None:
-        """See `Feed.take`."""
         if self._ready:
             return self._workload.work(self._ready.popleft())
         if len(self.outcomes) == self._workload.orders:
@@ -274,11 +257,9 @@ class OrderFeed:
         return self._workload.work(number)
 
     def again(self, number: int) -> Work:
-        """See `Feed.again`."""
         return self._workload.work(number)
 
     def settle(self, number: int, answer: Answer, code: str) -> None:  # noqa: ARG002 - part of the port
-        """See `Feed.settle`."""
         if number < len(self.outcomes):
             self.outcomes[number] = answer
         for returned in self._waiting.pop(number, ()):
@@ -307,18 +288,10 @@ class OrderFeed:
 
 
 class SeedDataFeed:
-    """The seed data of a run. A transaction that aborts is placed again with a new key.
+    """The seed data of a run, one transaction per input.
 
-    Simulated failures may abort it.
-
-    Args:
-        run: token in the keys.
-        inputs: one per transaction.
-        saga: the saga that takes them.
-
-    Raises:
-        DefiniteError: from `settle`, with the code, when a transaction does not commit after many
-            attempts; the orders have not been placed.
+    Simulated failures may abort one, so it is placed again with a new key. `settle` raises
+    `DefiniteError` if it is rejected, unknown or aborted too often.
     """
 
     def __init__(self, run: str, inputs: Sequence[dict[str, Any]], saga: str = OPEN_BOOKS) -> None:
@@ -327,11 +300,9 @@ class SeedDataFeed:
         self._attempts: Counter[int] = Counter()
 
     def take(self) -> Work | None:
-        """See `Feed.take`."""
         return self.again(self._ready.popleft()) if self._ready else None
 
     def again(self, number: int) -> Work:
-        """See `Feed.again`."""
         return Work(
             number,
             self._saga,
@@ -340,7 +311,6 @@ class SeedDataFeed:
         )
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
-        """See `Feed.settle`."""
         if answer is Answer.COMMITTED:
             return
         self._attempts[number] += 1

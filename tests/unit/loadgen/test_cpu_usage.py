@@ -86,7 +86,10 @@ def test_a_killed_process_keeps_what_was_sampled_and_its_successor_counts(start)
     assert usage.cpu_s["orchestrator"] > 0.15
     assert usage.restarts == 1
     assert usage.notes == [
-        "shard-0 was restarted: its start is counted, the last moments of the old process are not"
+        (
+            "shard-0 was restarted: the CPU times include its startup, "
+            "but not the last moments of the old process"
+        )
     ]
 
 

@@ -116,7 +116,7 @@ def test_poisson_arrivals_rise_and_end_in_time():
         ("time\n1\nx\n", "row 3"),
         ("t,count\n1,2\n2,-1\n", "-1 arrivals"),
         ("t,count\n1,2\n2\n", "row 3"),
-        ("t,count\n0,1000000000\n1000,1000000000\n", "name a lower --rate"),
+        ("t,count\n0,1000000000\n1000,1000000000\n", "lower --rate"),
         ("t,count\n0,0\n1,0\n", "no arrivals"),
         ("time\n1\n\n1.5\n0.5\n", "row 5: it is earlier"),
         ("time\n1\n" + "x" * 140_000, "row 3: 'x+' is not a time"),

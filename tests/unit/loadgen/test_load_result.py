@@ -322,7 +322,7 @@ def test_the_page_needs_nothing_else_and_shows_what_happened(tmp_path):
         "warm-up",
         "whole machine",
         "p99",
-        "Search for the capacity",
+        "Capacity search",
         "audit ok",
     ):
         assert text in page, text

@@ -137,7 +137,7 @@ def test_a_run_that_is_ended_is_checked_as_well(run, monkeypatch, error):
     monkeypatch.setattr(load, "place", fails)
     with pytest.raises(type(error)):
         run.load(orders=20)
-    assert "the run was ended early" in run.said
+    assert "the run ended early" in run.said
     assert "audit ok; 0 open" in run.said
     assert "history ok" in run.said
 
