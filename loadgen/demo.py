@@ -12,8 +12,9 @@ from decimal import Decimal
 from pathlib import Path
 
 from rich.console import Console
+from rich.markup import escape
 from rich.panel import Panel
-from rich.table import Table
+from rich.table import Column, Table
 
 from raytx.loadgen.clients.closed_loop import Milestone
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
@@ -35,18 +36,11 @@ KILLED_SHARD = 0
 KILL_AT_PERCENT = 40
 DECLINED = 0.03
 STOCK_SHARE = Decimal("0.98")
+REASONS = {"OUT_OF_STOCK": "out of stock", "SIMULATED_DECLINE": "payment declined"}
 
 
 class Recovery:
-    """Kills one orchestrator and measures how long its callers wait.
-
-    The time runs from the kill to the first outcome of an order that was submitted to that
-    orchestrator after the kill.
-
-    Args:
-        client: a client of the deployment.
-        console: shows the kill.
-    """
+    """Kills one orchestrator and measures the time until it answers an order placed afterwards."""
 
     def __init__(self, client: Client, console: Console) -> None:
         self._client, self._console = client, console
@@ -55,7 +49,6 @@ class Recovery:
         self.took_ms: float | None = None
 
     def kill(self) -> None:
-        """Send SIGKILL to the orchestrator's process."""
         name = f"shard-{KILLED_SHARD}"
         for status in self._client.deployment.statuses(STATUS_TIMEOUT_S):
             if status["name"] == name and status["pid"] is not None:
@@ -78,13 +71,7 @@ class Recovery:
 
 
 def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int = 1) -> Summary:
-    """Run the whole demonstration.
-
-    Args:
-        app: import path of the app.
-        console: shows it.
-        data: data directory; None: a temporary one, removed at the end.
-        seed: seed of the orders and of declined payments.
+    """Run the demo on `data`, or on a temporary directory.
 
     Raises:
         DefiniteError: E_DATA_DIR_IN_USE when a deployment already runs on `data`.
@@ -121,8 +108,8 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
                 )
                 deployed_app = client.deployment.app
             summary = conclude(prepared, unchecked, deployed_app, read_history(files.all))
-        console.print(Panel(_recovered(recovery), title="recovery", title_align="left"))
-        console.print(Panel(summary.render(), title="summary", title_align="left"))
+        shown = _overview(summary, recovery) if summary.ok else summary.render()
+        console.print(Panel(shown, title="summary", title_align="left"))
         return summary
 
 
@@ -140,11 +127,11 @@ def _panel_of_plan(prepared: Prepared) -> Panel:
     text = (
         f"{ORDERS:,} orders shaped like a real shop's: {placed['lines']:,} lines, "
         f"{placed['units']:,} units, "
-        f"£{placed['amount_minor'] / 100:,.2f}\n"
-        f"{SHARDS} orchestrators, {CONCURRENCY} orders in flight; "
-        f"{DECLINED:.0%} of the payment steps are declined and stock "
-        f"covers {STOCK_SHARE:.0%} of what is ordered\n"
-        f"after {KILL_AT_PERCENT} % of the orders, one orchestrator is killed"
+        f"{_pounds(placed['amount_minor'])}\n"
+        f"{SHARDS} orchestrators, {CONCURRENCY} orders in flight\n"
+        f"{DECLINED:.0%} of payments are declined, and stock "
+        f"covers {STOCK_SHARE:.0%} of the demand\n"
+        f"after {KILL_AT_PERCENT}% of the orders, one orchestrator is killed"
     )
     return Panel(text, title="demo", title_align="left")
 
@@ -156,11 +143,47 @@ def _panel_of_actors(client: Client, took_s: float) -> Panel:
     return Panel(table, title=f"deployed in {took_s:.1f} s", title_align="left")
 
 
+def _overview(summary: Summary, recovery: Recovery) -> Table:
+    """Return the story of a run that passed its checks; one that failed shows all details."""
+    result = summary.result()
+    totals = result.audit["totals"]
+    reasons = [
+        f"{number:,} {REASONS.get(code, escape(code))}"
+        for code, number in result.aborted_by_code.items()
+    ]
+    orders = [
+        f"{result.orders:,} placed in {result.wall_s:.1f} s, {result.committed:,} committed",
+        f"{result.aborted:,} rolled back: {', '.join(reasons) or 'none'}",
+        *([f"{result.unknown:,} without an outcome"] if result.unknown else []),
+        *([f"{result.rejected:,} rejected"] if result.rejected else []),
+    ]
+    rows = {
+        "orders": "\n".join(orders),
+        "money": f"{_pounds(totals['captured_minor'])} charged, "
+        f"{_pounds(totals['balance_minor'])} left in accounts, "
+        f"{_pounds(totals['held_minor'])} on hold",
+        "stock": f"{totals['units_sold']:,} units sold, {totals['units_on_hand']:,} left, "
+        f"{totals['units_reserved']:,} reserved; "
+        f"{totals['shipments_dispatched']:,} parcels shipped",
+        "kill": _recovered(recovery),
+        "checks": f"[bold green]audit ok[/bold green]: {result.audit['open']:,} open "
+        "transactions, no violations\n[bold green]history ok[/bold green]: "
+        "no caller got a wrong outcome",
+    }
+    table = Table.grid(Column(style="bold"), Column(), padding=(0, 2))
+    for row in rows.items():
+        table.add_row(*row)
+    return table
+
+
 def _recovered(recovery: Recovery) -> str:
     if recovery.took_ms is None:
-        return "[yellow]no order was placed with the orchestrator after it was killed[/yellow]"
+        return "[yellow]no order reached the orchestrator after the kill[/yellow]"
     return (
-        "the next order placed with the killed orchestrator had its outcome "
-        f"[bold]{recovery.took_ms:,.0f} ms[/bold] "
-        "after the kill; orders in flight went on from the log and the ledgers"
+        f"shard-{KILLED_SHARD} answered a new order [bold]{recovery.took_ms:,.0f} ms[/bold] after "
+        "the kill\nits orders in flight were recovered from the log and the ledgers"
     )
+
+
+def _pounds(pence: int) -> str:
+    return f"£{pence / 100:,.2f}"

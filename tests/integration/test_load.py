@@ -152,9 +152,12 @@ def test_the_demo_kills_an_orchestrator_and_passes_its_audit(tmp_path):
         "kill -9",
         "after the kill",
         "audit ok",
-        "OUT_OF_STOCK",
+        "out of stock",
+        "400 placed in",
+        "£0.00 on hold",
         "no caller got a wrong outcome",
     ):
         assert text in " ".join(ended.stdout.split())
+    assert "_minor" not in ended.stdout
     # Ray reports the death on stderr: stdout has the result only
     assert "raylet" not in ended.stdout
