@@ -7,6 +7,8 @@ import subprocess
 import sys
 from collections import Counter
 
+import pytest
+
 from integration.shop import running
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.workloads.workload import Answer
@@ -45,6 +47,7 @@ def write_trace(path, orders=120):
     path.write_text("".join(lines))
 
 
+@pytest.mark.slow
 def test_a_trace_with_returns_is_replayed_twice_over_on_one_directory(head, tmp_path):
     trace, data = tmp_path / "trace.csv", tmp_path / "data"
     write_trace(trace)
@@ -84,6 +87,7 @@ def test_a_trace_with_returns_is_replayed_twice_over_on_one_directory(head, tmp_
         ].keys()
 
 
+@pytest.mark.slow
 def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
     ended = raytx(
         "load",
@@ -139,6 +143,7 @@ def test_a_broken_trace_places_nothing(tmp_path):
     assert not data.exists()
 
 
+@pytest.mark.slow
 def test_the_demo_kills_an_orchestrator_and_passes_its_audit(tmp_path):
     ended = subprocess.run(
         [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],

@@ -33,6 +33,7 @@ def loaded(*arguments):
     return LoadResult.model_validate_json(ended.stdout)
 
 
+@pytest.mark.slow
 def test_two_processes_move_money_for_a_while_and_their_result_is_one(head, tmp_path):
     saved, page, history = (
         tmp_path / "result.json",
@@ -81,6 +82,7 @@ def test_two_processes_move_money_for_a_while_and_their_result_is_one(head, tmp_
     assert found.cpu_us_per_order["client"] > 0
 
 
+@pytest.mark.slow
 def test_a_saga_of_ones_own_arrives_as_a_file_says_and_the_next_run_goes_on_with_its_samples(
     head, tmp_path
 ):
