@@ -235,7 +235,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
         shard.say(command, Status.WORKING, 1)
     assert set(shard.core.full_ms) == kept_out
     for name in kept_out:
-        assert "wait for calls to the outside" in shard.told[shard.submit(name)].message
+        assert "wait for external calls" in shard.told[shard.submit(name)].message
     shard.say(slow[0], Status.YES if kind is Kind.PREPARE else Status.ACK)
     assert shard.core.full_ms == {}
 
