@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -17,7 +16,7 @@ from raytx.orchestrator.core.retry import (
     RetryPolicy,
     spread_ms,
 )
-from raytx.orchestrator.core.transaction import Phase, StepProgress
+from raytx.orchestrator.core.transaction import Phase, ServiceLoad, StepProgress
 
 # An answer is late after this many times the average answer time
 SLOW_FACTOR = 3
@@ -269,35 +268,6 @@ class FlowControl:
         return BreakerReport(
             breaker.state, breaker.since_ms, breaker.cause, breaker.last_error, self.retry_after_ms
         )
-
-
-class ServiceLoad:
-    """What one shard knows about one service."""
-
-    __slots__ = (
-        "answer_ms",
-        "awaiting_outside",
-        "breaker",
-        "budget",
-        "finished",
-        "poll_budget",
-        "prepared",
-        "waiting",
-    )
-
-    def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
-        # By step: ms from the first attempt of its prepare to the vote
-        self.prepared: dict[str, Histogram] = {}
-        # The same for commit, rollback and perform
-        self.finished: dict[str, Histogram] = {}
-        # Steps that wait for the service itself
-        self.waiting = 0
-        # Steps whose service waits for an external call, by operation
-        self.awaiting_outside: Counter[str] = Counter()
-        # Moving average of the time to answer a first attempt
-        self.answer_ms = 0.0
-        self.budget, self.poll_budget = budget, poll_budget
-        self.breaker = breaker
 
 
 def _is_new_work(progress: StepProgress) -> bool:

@@ -8,21 +8,22 @@ which message a step gets next, whether it can be prepared, and what its request
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from enum import IntEnum, StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.core.circuit_breaker import Breaker
+from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import Kind, OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.core.records import Begun, Decided, Decision, State
+from raytx.orchestrator.core.retry import RetryBudget
 from raytx.orchestrator.core.saga import BuilderError, Context, Saga, Step, decode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.flow_control import ServiceLoad
 
 NEVER_MS = 1 << 62
 # Timers are kept in buckets of this length, so that setting one costs a dictionary write
@@ -283,6 +284,35 @@ class StepProgress(msgspec.Struct, eq=False):
     def tries(self) -> int:
         """How often the step was tried; a retry during an external call does not count."""
         return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
+
+
+class ServiceLoad:
+    """What one shard knows about one service; `FlowControl` maintains it."""
+
+    __slots__ = (
+        "answer_ms",
+        "awaiting_outside",
+        "breaker",
+        "budget",
+        "finished",
+        "poll_budget",
+        "prepared",
+        "waiting",
+    )
+
+    def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
+        # By step: ms from the first attempt of its prepare to the vote
+        self.prepared: dict[str, Histogram] = {}
+        # The same for commit, rollback and perform
+        self.finished: dict[str, Histogram] = {}
+        # Steps that wait for the service itself
+        self.waiting = 0
+        # Steps whose service waits for an external call, by operation
+        self.awaiting_outside: Counter[str] = Counter()
+        # Moving average of the time to answer a first attempt
+        self.answer_ms = 0.0
+        self.budget, self.poll_budget = budget, poll_budget
+        self.breaker = breaker
 
 
 class Wait(msgspec.Struct, eq=False):
