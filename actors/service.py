@@ -156,6 +156,10 @@ class Service:
         """Operation names; True for one that prepares, False for one that performs."""
         return {name: operation.prepares for name, operation in self.bound.items()}
 
+    def external_operations(self) -> set[str]:
+        """Names of the operations with `async def` handlers or an `ask_x`."""
+        return {name for name, operation in self.bound.items() if operation.asks}
+
     def models_of_queries(self) -> Mapping[str, type[BaseModel]]:
         """The model of each query's request, by the query's name."""
         return {name: query.request for name, query in self.bound_queries.items()}

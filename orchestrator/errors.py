@@ -86,6 +86,7 @@ class ErrorCode(StrEnum):
     SERVICE_ERROR = "E_SERVICE_ERROR"
     QUARANTINED = "E_QUARANTINED"
     SUSPECT = "E_SUSPECT"
+    FAILOVER = "E_FAILOVER"
     UNKNOWN = "E_UNKNOWN"
     NOT_READY = "E_NOT_READY"
     FENCED = "E_FENCED"
@@ -213,6 +214,14 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         False,
         "shard",
         "wait until it continues or is quarantined",
+    ),
+    ErrorCode.FAILOVER: CatalogueEntry(
+        "the transaction is parked because a failover or restore of the database may have lost its "
+        "decision, and it has external steps",
+        False,
+        "shard",
+        "check the external systems, then use `raytx retry` to commit it or `raytx cancel` to "
+        "abort it",
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(
         "no transaction has this id or key",

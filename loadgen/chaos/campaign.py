@@ -172,6 +172,10 @@ class CliDeployment:
         """Stop the deployment and whatever is left of its processes."""
         self._raytx("down")
 
+    def cancel_parked(self, code: str) -> None:
+        """Act as an operator who aborts the undecided transactions that are parked with a code."""
+        self._raytx("cancel", "--parked", "--code", code, "--yes", "--who", "chaos")
+
     def _raytx(self, command: str, *options: str) -> subprocess.CompletedProcess[str]:
         arguments = [
             *self._command,

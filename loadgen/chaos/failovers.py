@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import random
 import shutil
+import threading
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 
 from rich.console import Console
@@ -24,12 +27,16 @@ from raytx.loadgen.checker.lost_outcomes import Comparison, Failover, settle_los
 from raytx.loadgen.checker.thresholds import Limits
 from raytx.loadgen.clients.history import History
 from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 # How long commits wait for a synchronous standby before the crash
 _HELD_MS = (0, 500)
+_OPERATOR_POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,11 +82,36 @@ def run_failovers(options: FailoverOptions, console: Console) -> ChaosReport:
         campaign = stack.enter_context(closing(Campaign(options, deployed, histories)))
         campaign.start()
         view = stack.enter_context(ChaosView(console, options.rounds, campaign.load))
+        if options.lag_ms:
+            stack.enter_context(_operator(deployed))
         rounds = _Rounds(options, campaign, view)
         for number in range(1, options.rounds + 1):
             rounds.fail_over(number, primary, standby)
             primary, standby = standby, primary
         return rounds.report()
+
+
+@contextmanager
+def _operator(deployed: CliDeployment) -> Iterator[None]:
+    """Cancel the transactions that a failover parks, since the load waits for their outcomes."""
+    done, query = threading.Event(), TransactionQuery(parked=True, code=ErrorCode.FAILOVER, limit=1)
+
+    def watch() -> None:
+        while not done.wait(_OPERATOR_POLL_S):
+            # The database is unavailable during a failover
+            with suppress(RaytxError, StoreError):
+                with closing(LogReader(deployed.place.read_log())) as log:
+                    parked = log.find(query)
+                if parked:
+                    deployed.cancel_parked(ErrorCode.FAILOVER)
+
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch)
+        try:
+            yield
+        finally:
+            done.set()
+        watching.result()
 
 
 class _Rounds:

@@ -404,6 +404,8 @@ _REMEDIES: dict[str, str] = {
     ErrorCode.UNKNOWN_SAGA: "deploy an app that has this version of the saga",
     ErrorCode.QUARANTINED: "its shard or service died repeatedly while running it: read that "
     "process's log first",
+    ErrorCode.FAILOVER: "a failover or restore may have lost the decision: check the external "
+    "systems, then `raytx retry ID` to commit, or `raytx cancel ID` to abort",
     ErrorCode.SUSPECT: "its shard died while running it, so it is now tried alone: wait",
     ErrorCode.VIOLATION: "log and ledger contradict each other: stop the deployment, run "
     "`raytx audit`, and find out which database was changed",

@@ -188,8 +188,9 @@ class Timeline(msgspec.Struct, frozen=True):
             where = f" at {self.service}, step {self.step}" if self.service else ""
             heading.append(f"\n{self.decision} {self.code}{where}: {self.message}", style="red")
         for one in self.parked:
+            where = f"step {one.step} " if one.step else ""
             heading.append(
-                f"\nparked: step {one.step} {one.code}: {redact(one.message)}", style="bold yellow"
+                f"\nparked: {where}{one.code}: {redact(one.message)}", style="bold yellow"
             )
         for one in self.waiting:
             waited = format_duration(max(now_ms - one.at_ms, 0))

@@ -11,7 +11,7 @@ Timers run on it. Ids and records are dated by the wall clock, which is `clock_s
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.counters import Counts
@@ -76,8 +76,8 @@ _SHARD_IS_FULL = "the shard admits no more open transactions"
 class Coordinator:
     """The open transactions of the partitions that a shard owns.
 
-    `services` needs to name only the deployed services that no saga uses. The shell sets the
-    attributes.
+    `services` needs to name only the deployed services that no saga uses. `external` has the
+    (service, operation) pairs that call other systems. The shell sets the attributes.
 
     Attributes:
         watermark_ms: the log's retention watermark.
@@ -92,6 +92,7 @@ class Coordinator:
         *,
         open_max: int,
         services: Iterable[str] = (),
+        external: Collection[tuple[str, str]] = (),
         quarantine_after: int = 5,
         flow_control: FlowControlPolicy = FLOW_CONTROL,
     ) -> None:
@@ -136,6 +137,7 @@ class Coordinator:
             self._protocol,
             sagas,
             services=deployed,
+            external=external,
             quarantine_after=quarantine_after,
         )
         self._paused = admission.Paused(NOTHING_PAUSED)
@@ -243,7 +245,8 @@ class Coordinator:
 
         A row gets its commit or rollback if the transaction is decided, and nothing otherwise. It
         gets nothing either while another step has to be rolled back first. If the transaction
-        waits on `NotYet`, the row gets an empty prepare, which says that it is not in doubt.
+        waits on `NotYet` or for an operator, the row gets an empty prepare, which says that it is
+        not in doubt.
 
         Returns:
             The commands to send, and the inquiries about transactions that are not open here: look
@@ -255,7 +258,7 @@ class Coordinator:
             txn = self._open.by_id.get(inquiry.transaction)
             if txn is None:
                 absent.append(inquiry)
-            elif txn.decided is None and txn.is_waiting:
+            elif txn.decided is None and (txn.is_waiting or txn.stage is Stage.HELD):
                 commands.append(Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, ""))
             elif txn.decided is not None and txn.may_finish(inquiry.step):
                 commands.append(self.command_for(inquiry, txn.decided.decision))

@@ -92,6 +92,7 @@ class OperatorActions:
                 callers, txn, 0, f"step {record.step!r} counts as {_REQUIRED[record.decision]}"
             )
         elif record.kind is ActKind.CANCEL:
+            self._recovery.allow_abort(txn)
             self._recovery.join(txn, [Subscriber(caller, None, cancel=True) for caller in callers])
         else:
             count = self._retry(txn)
@@ -146,6 +147,7 @@ class OperatorActions:
                 progress.parked or progress.due_ms != NEVER_MS
             ):
                 protocol.retry_step(txn, progress, by_operator=True)
+        self._recovery.retry_held(txn)
         if txn.state is State.COMMITTING:
             protocol.perform_ready(txn)
         for commands in self._call.effects.commands.values():

@@ -147,6 +147,8 @@ class StoredTransaction(Wire, frozen=True):
     resolved: list[Resolved] = []  # noqa: RUF012
     # The latest record of each step that waits
     waits: list[Parked] = []  # noqa: RUF012
+    # Only in a `TakeReply`: it began before a failover or restore that may have lost commits
+    predates_loss: bool = False
 
 
 class AppendStatus(IntEnum):

@@ -14,6 +14,11 @@ transaction: no user code runs for it any more. After a stop or a deploy it repe
 instead. Commits and rollbacks need no user code in the shard, so they wait for no trial: a
 committed suspect is tried when it has a request to build.
 
+**Lost decisions.** After a failover that may have lost commits, an undecided transaction may have
+been decided before. The ledgers have lost as much as the log, but other systems have not: a payment
+may be captured. So a transaction with external steps is parked. An operator's retry prepares it
+again with a new deadline; a refusal, a timeout or a restart before its commit parks it once more.
+
 **Results.** Only the ledgers store results. To report a commit that has ended, the shard sends its
 commits again, to the steps that the decision names: the saga may have been edited or removed since.
 """
@@ -73,8 +78,10 @@ class Recovery:
         sagas: Mapping[tuple[str, int], Saga],
         *,
         services: Collection[str],
+        external: Collection[tuple[str, str]],
         quarantine_after: int,
     ) -> None:
+        self._external = external
         self._call, self._open, self._protocol = call, open_transactions, protocol
         self._sagas, self._services, self._quarantine_after = sagas, services, quarantine_after
         self._newest = admission.newest(sagas.values())
@@ -119,11 +126,22 @@ class Recovery:
         for subscriber in subscribers:
             if subscriber.caller not in txn.callers:
                 txn.callers.append(subscriber.caller)
-            if subscriber.cancel:
+            if subscriber.cancel and not txn.decision_may_be_lost:
                 txn.cancelled = True
                 if txn.stage in (Stage.RUNNING, Stage.RESUMED):
                     self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
         self._protocol.report_outcome(txn)
+
+    def retry_held(self, txn: Transaction) -> None:
+        """An operator lets a transaction commit whose decision may be lost."""
+        if self._release(txn):
+            txn.deadline_ms = self._call.now_ms + txn.begun.duration_ms
+            self._resume(txn, StoredTransaction(txn.begun, State.PREPARING))
+
+    def allow_abort(self, txn: Transaction) -> None:
+        """An operator cancels a transaction, even if its decision may be lost."""
+        txn.decision_may_be_lost = False
+        self._release(txn)
 
     def fits(self, subscriber: Subscriber, begun: Begun) -> bool:
         """Whether a caller means this transaction.
@@ -175,6 +193,14 @@ class Recovery:
         elif self._trial_ends_ms:
             self._protocol.arm_tick(now_ms + INTERVAL_MS)
 
+    def _release(self, txn: Transaction) -> bool:
+        if txn.stage is not Stage.HELD:
+            return False
+        txn.start_over()
+        self._open.update_slot(txn)
+        self._unmark(txn)
+        return True
+
     def _resume_next(self) -> None:
         for txn, stored in self._queue.take(self._call.now_ms, self._is_open):
             self._resume(txn, stored)
@@ -218,6 +244,12 @@ class Recovery:
         if txn.may_be_parked or txn.waits:
             self._open.update_slot(txn)
         mark = next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
+        if stored.decided is None and (
+            mark == ErrorCode.FAILOVER or (stored.predates_loss and self._is_external(txn.saga))
+        ):
+            txn.decision_may_be_lost = True
+            self._protocol.hold(txn)
+            return PendingRecovery(txn, stored)
         # The mark is a record, so `recoveries` counts the crashes since the trial began
         is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
         if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:
@@ -238,6 +270,13 @@ class Recovery:
         if not pending.may_resume:
             self._request_trial(txn, stored)
         return pending
+
+    def _is_external(self, saga: Saga | None) -> bool:
+        """Whether the saga may have effects that a failover of the database does not undo."""
+        return saga is None or any(
+            step.after_commit or (step.service, step.operation) in self._external
+            for step in saga.steps
+        )
 
     def _definition_of(self, stored: StoredTransaction) -> Saga | None:
         """The deployed saga or, for a commit that has ended, one with the steps that it had."""
@@ -373,6 +412,8 @@ class PendingRecovery(NamedTuple):
     @property
     def may_resume(self) -> bool:
         """Whether it has work to do without a trial: a decided suspect sends its commits."""
+        if self.txn.stage is Stage.HELD:
+            return False
         return self.txn.trust is not Trust.SUSPECT or self.stored.decided is not None
 
 

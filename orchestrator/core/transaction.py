@@ -63,6 +63,8 @@ class Stage(IntEnum):
     # Restored after a restart, and waiting for its turn or its trial
     QUEUED = 2
     RESUMED = 3
+    # Parked until an operator retries or cancels it: see `Transaction.decision_may_be_lost`
+    HELD = 4
 
 
 class Trust(IntEnum):
@@ -119,6 +121,9 @@ class Transaction(msgspec.Struct, eq=False):
     state: State = State.PREPARING
     stage: Stage = Stage.NEW
     trust: Trust = Trust.TRUSTED
+    # Other systems may have acted on a decision that the log has lost: only an operator may abort
+    # it. Any other abort stays in `deciding` without being sent, and the stage becomes HELD
+    decision_may_be_lost: bool = False
     decided: Decided | None = None
     deciding: Decided | None = None
     # The log has its Ended record; it may still be open to collect results or for a ledger
@@ -176,6 +181,11 @@ class Transaction(msgspec.Struct, eq=False):
             )
         self.state = following
 
+    def start_over(self) -> None:
+        """Forget all votes and attempts of an undecided transaction, as a restart does."""
+        self.stage, self.deciding = Stage.RESUMED, None
+        self.__post_init__()
+
     def reopen_for_results(self) -> None:
         """Open a transaction that has ended: its commits are sent again to collect the results.
 
@@ -215,7 +225,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def is_parked(self) -> bool:
         """Whether it waits for an operator, another program version, or a ledger to agree."""
-        if self.ended or self.saga is None:
+        if self.ended or self.saga is None or self.stage is Stage.HELD:
             return True
         left = [p for p in self.steps.values() if p.phase is not Phase.DONE]
         return (

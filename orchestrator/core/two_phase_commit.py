@@ -151,6 +151,22 @@ class TwoPhaseCommit:
             ),
         )
 
+    def hold(self, txn: Transaction, detail: str = "") -> None:
+        """Park an undecided transaction whose decision the log may have lost."""
+        txn.stage = Stage.HELD
+        for progress in txn.steps.values():
+            progress.waits = False
+            if progress.awaits_service or progress.awaits_outside:
+                self.flow_control.stop_waiting(progress)
+        self._review_waits(txn)
+        self._open.update_slot(txn)
+        message = clipped(
+            "a failover or restore of the database may have lost its decision, and other systems "
+            f"may have acted on it{detail}"
+        )
+        self._call.append(Parked(txn.id, "", ErrorCode.FAILOVER, message, self._call.wall_ms))
+        self._log(txn, "parked", "ERROR", code=ErrorCode.FAILOVER, message=message)
+
     def on_decided(self, txn: Transaction, decided: Decided) -> None:
         """The log has stored this decision: report the outcome and finish every step."""
         if txn.decided is not None:
@@ -379,6 +395,9 @@ class TwoPhaseCommit:
 
     def _decide(self, txn: Transaction, decided: Decided) -> None:
         txn.deciding = decided
+        if txn.decision_may_be_lost and decided.decision is Decision.ABORT:
+            self.hold(txn, f"; the retry did not commit ({decided.code}: {decided.message})")
+            return
         self._call.append(decided)
 
     def _retry_prepare(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:

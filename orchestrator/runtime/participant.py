@@ -103,6 +103,9 @@ class Participant(Protocol):
         An operation that prepares has a commit and a rollback too.
         """
 
+    def external_operations(self) -> set[str]:
+        """Return the names of the operations that call other systems."""
+
     def check_settings(self) -> None:
         """Raise a `DefiniteError` where the service lacks a setting, before anything is created."""
 

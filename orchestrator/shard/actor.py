@@ -221,6 +221,9 @@ class Shard(Actor):
             {(saga.name, saga.version): saga for saga in app.sagas},
             open_max=self._settings.open_transactions_max,
             services=app.by_service,
+            external={
+                (one.name, name) for one in app.services for name in one.external_operations()
+            },
             quarantine_after=self._settings.quarantine_after,
             flow_control=self._settings.flow_control(),
         )

@@ -342,6 +342,9 @@ class LogMemory(NamedTuple):
 class LogTables(Tables):
     """The records of the transaction log, and the indexes over them."""
 
+    # A failover or a restore may have lost the decisions of transactions with a lower epoch
+    loss_epoch = 0
+
     @abstractmethod
     def write(self, changes: LogChanges) -> None:
         """Add the changes to the turn, once, after its reads."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.ids import epoch_of
 from raytx.orchestrator.core.messages import SCHEMA_VERSION, ActKind
 from raytx.orchestrator.core.records import (
     Act,
@@ -247,7 +248,11 @@ class LogStore:
             held = self._open | self._unsettled
             open_ids = [txn for txn, transaction in held.items() if transaction.partition in asked]
             stored = [
-                replace(one, recoveries=held[one.begun.transaction].recoveries)
+                replace(
+                    one,
+                    recoveries=held[one.begun.transaction].recoveries,
+                    predates_loss=epoch_of(one.begun.transaction) < self.tables.loss_epoch,
+                )
                 for one in self.tables.stored(open_ids)
             ]
         self._owners.update(owners)

@@ -27,6 +27,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 if TYPE_CHECKING:
     from raytx.orchestrator.storage.postgres.connection import Connection
     from raytx.orchestrator.storage.postgres.schema import StoreEntry
+    from raytx.orchestrator.storage.tables import Sql
 
 _TABLES: Final = "'histories'::regclass::oid"
 # The server process and the tables that answer
@@ -51,7 +52,7 @@ _TABLE_IDS: Final = (
 )
 _ALL: Final = f"FROM generate_series(0, {PARTITIONS - 1}) p ON CONFLICT (partition) DO UPDATE SET"
 _LOSSES: Final = """
-SELECT (extract(epoch FROM h.began) * 1000)::bigint,
+SELECT h.floor, (extract(epoch FROM h.began) * 1000)::bigint,
     floor(extract(epoch FROM max(l.at)) * 1000)::bigint,
     COALESCE(sum(lost_turns), 0)::bigint, COALESCE(sum(lost_decisions), 0)::bigint,
     bool_or(lost_turns IS NOT NULL AND store = 0)
@@ -139,7 +140,12 @@ def report_loss(
 
 def read_losses(connection: Connection) -> list[Loss]:
     """Every failover and restore that lost something, or may have, the oldest first."""
-    return [Loss(*row) for row in connection.rows(_LOSSES)]
+    return [Loss(*row[1:]) for row in connection.rows(_LOSSES)]
+
+
+def floor_of_last_loss(sql: Sql) -> int:
+    """An epoch above all that were given out before the last of `read_losses`; 0 if it has none."""
+    return max((row[0] for row in sql.rows(_LOSSES)), default=0)
 
 
 def _fence_all(connection: Connection, floor: int) -> None:

@@ -18,6 +18,7 @@ from raytx.orchestrator.storage.postgres.days import (
     suffix_of,
     unless_read,
 )
+from raytx.orchestrator.storage.postgres.histories import floor_of_last_loss
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.postgres.turn_function import (
@@ -88,6 +89,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
 
     def _check(self) -> None:
         self._check_tail()
+        self.loss_epoch = floor_of_last_loss(self)
 
     def _days_of(self, changes: LogChanges) -> set[int]:
         return days_of(row[0] for row in changes.begun)

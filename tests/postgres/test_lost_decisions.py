@@ -1,0 +1,61 @@
+"""The log tells shards which transactions began before the database may have lost commits."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+
+import pytest
+
+from postgres.owners import NOW, PARTITION, Log, Stores
+from postgres.test_histories import dump
+from postgres.test_sql_service import Done, Job, Scripted
+from raytx import Call
+from raytx.orchestrator.core.ids import make_id
+from raytx.orchestrator.core.records import AppendRequest, Begun, EpochRecord, TakeRequest
+from raytx.orchestrator.storage.tables import SupersededError
+
+
+def begin(log: Log, key: str) -> None:
+    txn = make_id(NOW, PARTITION, log.epoch, 0)
+    begun = Begun(txn, key, bytes(16), "order", 1, b"", NOW, NOW + 1, 1)
+    log.store.append([AppendRequest(1, 0, log.shard, 1, [EpochRecord(log.epoch, begun)])], NOW)
+
+
+def flagged(stores: Stores) -> list[str]:
+    """The keys of the open transactions that a new log reports as older than a loss."""
+    request = TakeRequest(1, 0, uuid.uuid4().hex, [PARTITION], 1, "run")
+    taken = stores.open(Log).store.take(request, NOW)
+    return [one.begun.key for one in taken.open if one.predates_loss]
+
+
+@pytest.mark.parametrize(
+    ("loses", "is_counted", "expected"),
+    [(True, True, ["old"]), (False, False, ["old"]), (False, True, [])],
+)
+def test_only_a_loss_or_a_possible_one_flags_transactions(
+    postgres_url, loses, is_counted, expected
+):
+    with Stores(postgres_url) as stores:
+        begin(log := stores.open(Log), "old")
+        restore = dump(stores)
+        if loses:
+            log.store.register_store("stock", "uuid", 1)
+        restore()
+        if is_counted:
+            with suppress(SupersededError):
+                log.tables.confirm()
+        assert flagged(stores) == expected
+
+        begin(stores.open(Log), "new")
+        # As after a restart of the server
+        stores.rows("UPDATE histories SET origin = ''")
+        assert flagged(stores) == expected
+
+
+def test_a_service_names_the_operations_that_call_other_systems():
+    class WithAsyncHandler(Scripted):
+        async def perform_send(self, call: Call, request: Job) -> Done:
+            return Done()
+
+    assert WithAsyncHandler().external_operations() == {"z", "send"}
