@@ -91,7 +91,8 @@ def test_a_copy_with_open_transactions_needs_the_flag(database):
     assert raytx("copy", database.data, another_schema(database), "--tables-match")[0] == 0
 
 
-def test_a_copy_into_another_database_needs_the_flag(database):
-    target = another_schema(database).replace("/postgres?", "/template1?")
+def test_a_copy_into_another_database_needs_the_flag(postgres, database):
+    postgres.sql("CREATE DATABASE copy_target")
+    target = another_schema(database).replace("/postgres?", "/copy_target?")
     assert "--tables-match" in raytx("copy", database.data, target)[1]
     assert not place_at(target).exists()
