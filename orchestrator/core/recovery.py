@@ -126,7 +126,9 @@ class Recovery:
         for subscriber in subscribers:
             if subscriber.caller not in txn.callers:
                 txn.callers.append(subscriber.caller)
-            if subscriber.cancel and not txn.decision_may_be_lost:
+            if txn.decision_may_be_lost:
+                continue
+            if subscriber.cancel:
                 txn.cancelled = True
                 if txn.stage in (Stage.RUNNING, Stage.RESUMED):
                     self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")

@@ -30,13 +30,14 @@ def restore(name: str, server: PostgresServer, source: Path = FOLDER) -> str:
     """Restore a dump into a schema of its name; returns the URL."""
     with psycopg.connect(server.url) as connection:
         connection.execute(lzma.decompress((source / f"{name}.sql.xz").read_bytes()))
+    # An upgrade of raytx is no failover, which would park undecided transactions
+    server.sql(_SAME_SERVER.format(name=name))
     return f"{server.url}&schema={name}"
 
 
 def restore_in_place(name: str, server: PostgresServer) -> str:
-    """Restore a dump as if this server had written it: an upgrade of raytx is no failover. Returns the URL."""
+    """Restore a dump of an app with tables of its own; returns the URL."""
     restore(name, server, folder(name))
-    server.sql(_SAME_SERVER.format(name=name))
     return url_with_tables(name, server)
 
 
