@@ -21,7 +21,7 @@ from raytx.actors.runtime.operation import (
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
-from raytx.orchestrator.runtime.app_loop import with_event_loop
+from raytx.orchestrator.runtime.app_loop import with_app_loop
 from raytx.orchestrator.runtime.participant import ServiceAudit
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import Snapshot
@@ -90,7 +90,7 @@ class Service:
         # A dataclass gets its `__init__` after this method has run
         for method in ("__init__", "__post_init__"):
             if method in vars(cls):
-                setattr(cls, method, with_event_loop()(vars(cls)[method]))
+                setattr(cls, method, with_app_loop(vars(cls)[method]))
 
     def __init__(self) -> None:
         check_service_name(type(self), self.name)

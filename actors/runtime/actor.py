@@ -307,7 +307,7 @@ class ServiceActor(Actor):
             self._spec.name, self._spec.data_dir, self._settings.log_level
         )
         thread = self._call_thread
-        operations = await thread.run(self._load_operations)
+        operations = self._process.load_operations(self._spec)
         self._store = await self._open_store()
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
@@ -349,10 +349,6 @@ class ServiceActor(Actor):
         is_remote = self._store.tables.is_remote
         self._spawn(self._confirm_regularly() if is_remote else self._register_regularly())
         self._spawn(self._attend_waiting())
-
-    async def _load_operations(self) -> Mapping[str, Operation]:
-        """Import the app on the loop of its `async def` handlers, to which asyncio clients bind."""
-        return self._process.load_operations(self._spec)
 
     async def _open_quarantine(self) -> None:
         opening = partial(self._process.open_quarantine, self._spec, self._store)

@@ -8,6 +8,7 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ class CallThread:
     async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         """Return what the coroutine returns; if this is cancelled, the coroutine is too."""
         if self._loop is None:
-            self._loop = asyncio.new_event_loop()
+            self._loop = take_app_loop()
             self._probe = LoopProbe(self._loop)
             self._thread = threading.Thread(
                 target=_serve, args=(self._loop,), name=self._name, daemon=True

@@ -20,7 +20,7 @@ from raytx.old_names import OLD_NAMES, current_name
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
-from raytx.orchestrator.runtime.app_loop import with_event_loop
+from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.user_code import describe_failure, failed_in_app, use_decimal_context
 
@@ -168,8 +168,7 @@ def load_app(path: str) -> App:
     before, _loading.module = app_module_being_loaded(), module_name
     is_first_import = module_name not in sys.modules
     try:
-        with with_event_loop():
-            found = getattr(_module(module_name), attribute)
+        found = call_with_app_loop(lambda: getattr(_module(module_name), attribute))
     except DefiniteError:
         # The definition of a saga or a service says itself what is wrong
         raise

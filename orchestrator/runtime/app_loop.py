@@ -1,48 +1,107 @@
-"""The event loop to which an app's asyncio clients bind where no other loop is running.
+"""The event loop to which an app's asyncio clients bind, and on which its handlers later run.
 
-Clients such as those of aiohttp and grpc.aio ask for the running loop when they are constructed.
-A service's own process imports the app on the loop of its `async def` handlers. Every other
-program that imports the app gets this one, which runs only for `ServiceBench`.
+An app is imported like any Python module, with no loop running, so it may call `asyncio.run`.
+Meanwhile this loop is the thread's current one, which is enough for clients such as grpc.aio.
+Others, such as aiohttp, insist on a running loop. Code that fails for this reason is run a second
+time, with the loop marked as running.
 """
 
 from __future__ import annotations
 
 import asyncio
 import atexit
+import sys
 import threading
-from contextlib import contextmanager
-from functools import cache
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
+    from collections.abc import Callable, Coroutine, Iterator
 
 T = TypeVar("T")
-_running = threading.Lock()
+_lock = threading.RLock()
+# At most one
+_loops: list[asyncio.AbstractEventLoop] = []
 
 
-@contextmanager
-def with_event_loop() -> Iterator[None]:
-    """Let `asyncio.get_running_loop` succeed within the block."""
-    # asyncio exports these two functions for implementations of event loops
-    if asyncio._get_running_loop() is not None:  # noqa: SLF001
-        yield
-        return
-    asyncio._set_running_loop(_loop())  # noqa: SLF001
-    try:
-        yield
-    finally:
-        asyncio._set_running_loop(None)  # noqa: SLF001
+def call_with_app_loop(work: Callable[[], T]) -> T:
+    """Call an app's setup code; a loop that is running in this thread is hidden from it."""
+    with _as_current(), _as_running(None):
+        try:
+            return work()
+        except RuntimeError as error:
+            if str(error) != "no running event loop":
+                raise
+    with _as_current(), _as_running(_app_loop()):
+        return work()
+
+
+def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
+    """Decorate a constructor; if a loop is running already, its clients bind to that one."""
+
+    @wraps(constructor)
+    def construct(*args: Any, **kwargs: Any) -> None:
+        work = partial(constructor, *args, **kwargs)
+        return work() if asyncio._get_running_loop() else call_with_app_loop(work)  # noqa: SLF001
+
+    return construct
 
 
 def run_on_app_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end; like `asyncio.run`, not within a running loop."""
-    with _running:
-        return _loop().run_until_complete(work)
+    """Run a coroutine to completion; like `asyncio.run`, not within a running loop."""
+    with _lock:
+        return _app_loop().run_until_complete(work)
 
 
-@cache
-def _loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-    atexit.register(loop.close)
-    return loop
+def take_app_loop() -> asyncio.AbstractEventLoop:
+    """Hand the loop over to the caller, who runs and closes it."""
+    with _lock:
+        _app_loop()
+        return _loops.pop()
+
+
+def _app_loop() -> asyncio.AbstractEventLoop:
+    with _lock:
+        # The app may have closed its current loop, or may run it in a thread of its own
+        if not _loops or _loops[0].is_closed() or _loops[0].is_running():
+            _loops[:] = [asyncio.new_event_loop()]
+        return _loops[0]
+
+
+@contextmanager
+def _as_current() -> Iterator[None]:
+    """A thread without a current loop keeps this one: with None, asyncio would not create one."""
+    before, loop = _current_loop(), _app_loop()
+    asyncio.set_event_loop(loop)
+    try:
+        yield
+    finally:
+        if before not in (None, loop):
+            asyncio.set_event_loop(before)
+
+
+def _current_loop() -> asyncio.AbstractEventLoop | None:
+    with suppress(RuntimeError, AttributeError):
+        if sys.version_info >= (3, 14):
+            return asyncio.get_event_loop()
+        # Up to Python 3.13, `get_event_loop` would create a loop that nobody closes
+        return asyncio.get_event_loop_policy()._local._loop  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001
+    return None
+
+
+@contextmanager
+def _as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
+    # asyncio exports these two functions for implementations of event loops
+    before = asyncio._get_running_loop()  # noqa: SLF001
+    asyncio._set_running_loop(loop)  # noqa: SLF001
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(before)  # noqa: SLF001
+
+
+@atexit.register
+def _close() -> None:
+    if _loops and not _loops[0].is_running():
+        _loops[0].close()
