@@ -432,15 +432,12 @@ def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: b
         [*code_path(), *record.app_path],
         dashboard=dashboard,
         preload=_modules(app, record.app),
+        app_path=record.app,
     )
 
 
 def _modules(app: App, app_path: str) -> list[str]:
-    """Return the modules that every worker imports before it knows its actor.
-
-    A user's app is not among them: its asyncio clients must bind to a service's event loop, and
-    Ray replaces a worker whose import raises again and again, without reporting it.
-    """
+    """Return the modules of raytx that the fork server imports once for all workers."""
     classes = (service.actor_class() for service in app.services)
     modules = [__name__, app_path.partition(":")[0], *(found.__module__ for found in classes)]
     return [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
@@ -696,9 +693,9 @@ def _import_problem(answer: Any) -> str:
 def _fails_in_actor(message: str) -> DefiniteError:
     return DefiniteError(
         ErrorCode.CONFIG,
-        f"{message}. This happens only in an actor. Every actor imports the app, outside the main "
-        "thread and within a running event loop: move what fails there into a handler, and check "
-        "the actors' environment",
+        f"{message}. This happens only in an actor. Every actor imports the app, on a joined "
+        "cluster outside the main thread: move the failing code into a handler, and check the "
+        "actors' environment",
     )
 
 

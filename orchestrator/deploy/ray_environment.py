@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PREFIX = "RAY_"
+# The import path of the app that `preload_app` imports
+PRELOADED_APP = "RAYTX_PRELOADED_APP"
 KEPT = (
     # Where Ray's dashboard finds Grafana and Prometheus
     "RAY_GRAFANA_",

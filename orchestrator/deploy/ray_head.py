@@ -38,7 +38,7 @@ from raytx.orchestrator.deploy import ray_worker
 from raytx.orchestrator.deploy.fork_server import ForkServer
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
 from raytx.orchestrator.deploy.ports import ReservedPorts
-from raytx.orchestrator.deploy.ray_environment import changes_for_head
+from raytx.orchestrator.deploy.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.orchestrator.deploy.warm_workers import CHANNEL_OPTIONS, WarmWorkers
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
@@ -61,6 +61,7 @@ _SESSION_SOCKET_LENGTH = 62
 _BASE_LENGTH_MAX = (
     _SOCKET_PATH_MAX - _SESSION_SOCKET_LENGTH - len(f"/{ray_worker.HEAD_PREFIX}12345678")
 )
+_PRELOAD_APP = "raytx.orchestrator.deploy.preload_app"
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 # With any other address, even one on loopback, Ray's servers listen on all interfaces
 _LOOPBACK = "127.0.0.1"
@@ -169,7 +170,12 @@ class _Connection:
 
 
 def open_head(
-    token_path: Path, python_path: list[str], *, dashboard: bool, preload: Sequence[str] = ()
+    token_path: Path,
+    python_path: list[str],
+    *,
+    dashboard: bool,
+    preload: Sequence[str] = (),
+    app_path: str = "",
 ) -> Head:
     """Use the connection that this process has, or start a private head.
 
@@ -178,13 +184,14 @@ def open_head(
         python_path: what workers import from, before installed packages.
         dashboard: whether to choose an address for Ray's dashboard; `start_dashboard` starts it.
         preload: modules that every worker imports when it starts, before it knows its actor.
+        app_path: import path of an app that every worker imports after them.
 
     Raises:
         IndefiniteError: E_UNREACHABLE: Ray could not be started (in time); nothing is left behind.
     """
     with _Connection.lock:
         if not ray.is_initialized():
-            _start(token_path, python_path, preload, dashboard=dashboard)
+            _start(token_path, python_path, preload, app_path, dashboard=dashboard)
         return _use()
 
 
@@ -337,13 +344,20 @@ def _refuse_other(address: str) -> None:
 
 
 def _start(
-    token_path: Path, python_path: list[str], preload: Sequence[str], *, dashboard: bool
+    token_path: Path,
+    python_path: list[str],
+    preload: Sequence[str],
+    app_path: str,
+    *,
+    dashboard: bool,
 ) -> None:
     temp_dir = _private_directory()
     write_private(token_path, secrets.token_hex(32))
+    modules = [*preload, *([_PRELOAD_APP] if app_path else [])]
     _change_environment(
         changes_for_head(os.environ)
-        | {"RAY_preload_python_modules": ",".join(preload), **_authentication(token_path)}
+        | {"RAY_preload_python_modules": ",".join(modules), PRELOADED_APP: app_path}
+        | _authentication(token_path)
     )
     ports = _Connection.ports
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0

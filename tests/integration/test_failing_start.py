@@ -29,7 +29,7 @@ def test_the_error_has_the_line_of_the_app(
     assert DataDirectory(tmp_path / "data").running() is None
 
 
-def test_workers_do_not_import_an_app_before_they_know_their_actor() -> None:
+def test_the_fork_server_does_not_import_the_app() -> None:
     assert _modules(versions_app.old, "integration.versions_app:old") == [
         "raytx.orchestrator.deploy.deployment",
         "raytx.actors.runtime.actor",

@@ -1,0 +1,31 @@
+"""The workers of a private head import the app in their main thread, before any loop runs."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from raytx import DefiniteError, connect
+
+APP = "integration.main_thread_app:app"
+
+
+def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
+    expected = {"greet": {"text": "hello world True"}}
+    before = signal.getsignal(signal.SIGUSR2)
+    with connect(tmp_path / "data", app=APP) as client:
+        signal.signal(signal.SIGUSR2, before)
+        assert client.submit("greet", {}).outcome(60).results == expected
+        for status in client.deployment.statuses():
+            os.kill(status["pid"], signal.SIGKILL)
+        assert client.submit("greet", {}).outcome(60).results == expected
+
+
+@pytest.mark.slow
+def test_a_start_fails_if_the_import_kills_workers(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("EXIT_IN_WORKERS", "1")
+    with pytest.raises(DefiniteError, match=r"the process that imports it .*only in an actor"):
+        connect(tmp_path / "data", app=APP)
