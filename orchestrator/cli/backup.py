@@ -1,4 +1,4 @@
-"""`raytx backup`: copy a data directory while the deployment runs, or while it is stopped."""
+"""`raytx backup` and `raytx copy`: copy the data of a deployment to another location."""
 
 from __future__ import annotations
 
@@ -12,14 +12,24 @@ import typer
 from rich.text import Text
 
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json, existing, import_app
-from raytx.orchestrator.cli.output import print_note, print_result, report_errors
-from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    Data,
+    Json,
+    existing,
+    import_app,
+    parse_data,
+)
+from raytx.orchestrator.cli.output import Typed, print_note, print_result, report_errors
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import iso
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from raytx.orchestrator.admin.audit import AuditReport
     from raytx.orchestrator.admin.backup import Backup
     from raytx.orchestrator.storage.place import Place
 
@@ -37,8 +47,7 @@ def backup(
 
     Example: raytx backup /backups/orders-monday --data orders
     """
-    from raytx.orchestrator.admin.backup import back_up  # noqa: PLC0415
-    from raytx.orchestrator.admin.new_directory import unfinished_backups  # noqa: PLC0415
+    from raytx.orchestrator.admin.backup import back_up, unfinished_backups  # noqa: PLC0415
 
     with report_errors(as_json=as_json):
         place = existing(data)
@@ -59,7 +68,7 @@ def backup(
 
 
 def _left_out(place: Place) -> list[str]:
-    from raytx.orchestrator.admin.copy import own_tables_of  # noqa: PLC0415
+    from raytx.orchestrator.admin.backup import own_tables_of  # noqa: PLC0415
 
     try:
         return own_tables_of(import_app(place, None, "")) if place.is_shared else []
@@ -89,3 +98,64 @@ def interrupted_by_sigterm() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+def copy(
+    source: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FROM", parser=parse_data, help="Data directory or postgresql:// URL."
+        ),
+    ],
+    target: Annotated[
+        Path,
+        typer.Argument(
+            metavar="TO", parser=parse_data, help="A new directory, or the URL of a new schema."
+        ),
+    ],
+    *,
+    app: AppPath = None,
+    tables_match: Annotated[
+        bool,
+        typer.Option(
+            "--tables-match",
+            help="Confirm that TO's database has the SqlService tables as of FROM's last commit.",
+        ),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Copy a stopped deployment from a directory into PostgreSQL, or back.
+
+    Both are audited and compared row by row. Open transactions continue when the copy starts.
+    The tables of a SqlService are not copied.
+
+    Example: raytx copy orders postgresql://shop@db/orders
+    """
+    from raytx.orchestrator.admin.backup import copy_deployment  # noqa: PLC0415
+
+    with report_errors(as_json=as_json), interrupted_by_sigterm():
+        place = existing(source)
+        Typed.data = place.data
+        if app is None and place.record() is None:
+            raise DefiniteError(
+                ErrorCode.CONFIG, f"--app: {place.data} names none, and the audit needs it"
+            )
+        made = copy_deployment(
+            place,
+            place_at(target),
+            import_app(place, app, ""),
+            print_note,
+            tables_match=tables_match,
+        )
+        text = (
+            f"from {made.source}: {_audited(made.before)}\n"
+            f"to {made.target}: {_audited(made.after)}\n"
+            + "".join(f"left out: {one}\n" for one in made.left_out)
+            + "every row is the same; start only one of the two from now on"
+        )
+        print_result(msgspec.to_builtins(made), Text(text), as_json=as_json)
+
+
+def _audited(report: AuditReport) -> str:
+    count = sum(one.committed + one.aborted + one.open for one in report.by_saga.values())
+    return f"audit ok, {count:,} transactions, {report.open:,} open"

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from starlette.responses import RedirectResponse
 
-from raytx.orchestrator.console.filters import filters_of
+from raytx.orchestrator.console.queries import filters_of
 from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
@@ -27,8 +27,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from raytx.orchestrator.console.filters import Filters
-    from raytx.orchestrator.console.queries import Brief
+    from raytx.orchestrator.console.queries import Brief, Filters
     from raytx.orchestrator.console.site import Site
 
 # In one action

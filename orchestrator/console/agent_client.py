@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.orchestrator.console.channel import Channel
-from raytx.orchestrator.console.recent_metrics import MetricsWindow, RecentMetrics, Sample
+from raytx.orchestrator.console.charts import MetricsWindow, RecentMetrics, Sample
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.storage.place import Place
 

@@ -11,7 +11,7 @@ from raytx.orchestrator.admin.number_text import plain_number
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raytx.orchestrator.console.recent_metrics import MetricsWindow
+    from raytx.orchestrator.console.charts import MetricsWindow
 
 UNKNOWN = "\N{EN DASH}"
 SERVICE_COLUMNS = ("Waiting", "Prepare p50", "Prepare p99", "Retries/s", "Held", "Undecided")

@@ -20,7 +20,6 @@ from starlette.staticfiles import StaticFiles
 from raytx.orchestrator.console import pages
 from raytx.orchestrator.console.actions import ActionPages
 from raytx.orchestrator.console.agent_client import ConnectionState
-from raytx.orchestrator.console.alerts import FirstSeen
 from raytx.orchestrator.console.formatting import (
     UNKNOWN,
     age,
@@ -29,6 +28,7 @@ from raytx.orchestrator.console.formatting import (
     zone_label,
     zone_of,
 )
+from raytx.orchestrator.console.pages import FirstSeen
 from raytx.orchestrator.console.security import NAME_DEFAULT, WRONG_HOST, Guard, RequestRefused
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.telemetry.event_log import iso

@@ -1,4 +1,4 @@
-"""Who may use the HTTP API: with a token whoever has it, without one only this machine."""
+"""Access to the HTTP API: the bearer token, allowed hosts and origins, and the path prefix."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ from starlette.middleware.cors import CORSMiddleware
 
 from raytx.orchestrator.console.security import WRONG_HOST, Access
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.serve.problems import RequestError
+from raytx.orchestrator.serve.documents import RequestError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from starlette.requests import Request
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
 TOKEN_CHARS_MIN: Final = 32
 ANY_HOST: Final = "*"
 HOSTS_KEPT: Final = 64
 _ORIGIN: Final = re.compile(r"(([a-z][a-z0-9+.-]*)://[a-z0-9._:\[\]-]+)/?")
+_PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 
 class HttpAccess:
@@ -121,3 +123,31 @@ def _checked_origin(origin: str, *, has_token: bool) -> str:
     else:
         problem = "write scheme and host in ASCII, without a path, such as https://shop.example"
     raise DefiniteError(ErrorCode.CONFIG, f"allowed origin {origin!r}: {problem}")
+
+
+def prefix_middleware(prefix: str) -> list[Middleware]:
+    """The middleware for a prefix such as `/shop`; none for "".
+
+    Raises:
+        DefiniteError: E_CONFIG: it is not a path.
+    """
+    path = prefix.removesuffix("/")
+    if path and not _PREFIX.fullmatch(path):
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"path prefix {prefix!r}: write a path of letters, digits and - _ . ~, such as /shop",
+        )
+    return [Middleware(_with_prefix, path)] if path else []
+
+
+def _with_prefix(app: ASGIApp, prefix: str) -> ASGIApp:
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            mount = scope.get("root_path", "")
+            rest = scope["path"].removeprefix(mount)
+            if f"{rest}/".startswith(f"{prefix}/"):
+                rest = rest.removeprefix(prefix)
+            scope = {**scope, "root_path": mount + prefix, "path": mount + prefix + rest}
+        await app(scope, receive, send)
+
+    return serve

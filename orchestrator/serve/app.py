@@ -23,11 +23,19 @@ from raytx.orchestrator.core import trace_context
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.ids import fingerprint_of
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.serve.access import HttpAccess
-from raytx.orchestrator.serve.documents import COMMITTED, OPEN, Transaction, as_document, encode
+from raytx.orchestrator.serve.access import HttpAccess, prefix_middleware
+from raytx.orchestrator.serve.documents import (
+    COMMITTED,
+    KEY_HEADER,
+    OPEN,
+    RequestError,
+    Transaction,
+    answer_to,
+    as_document,
+    encode,
+    problem,
+)
 from raytx.orchestrator.serve.openapi import ApiPages
-from raytx.orchestrator.serve.path_prefix import prefix_middleware
-from raytx.orchestrator.serve.problems import KEY_HEADER, RequestError, answer_to, problem
 from raytx.orchestrator.serve.requests import (
     WAIT_S,
     body_of,

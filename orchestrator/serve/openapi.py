@@ -19,8 +19,7 @@ from raytx.orchestrator.console.security import HEADERS
 from raytx.orchestrator.core.ids import KEY_BYTES_MAX
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.serve.documents import Event, Problem, Transaction
-from raytx.orchestrator.serve.problems import KEY_HEADER
+from raytx.orchestrator.serve.documents import KEY_HEADER, Event, Problem, Transaction
 from raytx.orchestrator.serve.requests import WAIT_S, WAIT_S_MAX
 
 if TYPE_CHECKING:

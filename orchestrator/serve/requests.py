@@ -14,7 +14,7 @@ from urllib.parse import unquote_to_bytes
 from raytx.orchestrator.core.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.serve.problems import ENCODING_HEADER, KEY_HEADER, RequestError
+from raytx.orchestrator.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 from raytx.orchestrator.values.json_documents import compression_of, read_document
 
 if TYPE_CHECKING:

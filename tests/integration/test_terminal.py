@@ -10,8 +10,7 @@ from typer.testing import CliRunner
 
 from integration.shop import POOR, Shop, order
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.cli.top_snapshot import frame
-from raytx.orchestrator.cli.top_view import view
+from raytx.orchestrator.cli.top import frame, view
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
 

@@ -15,10 +15,9 @@ from pathlib import Path
 import pytest
 
 from raytx.actors.shop import app
-from raytx.orchestrator.admin import backup, new_directory
+from raytx.orchestrator.admin import backup
 from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.admin.backup import MARKER, back_up
-from raytx.orchestrator.admin.new_directory import unfinished_backups
+from raytx.orchestrator.admin.backup import MARKER, back_up, unfinished_backups
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite import snapshots
@@ -186,7 +185,7 @@ def test_a_place_that_cannot_be_used_is_refused(
     with monkeypatch.context() as disk:
         disk.setattr(Path, "is_mount", lambda _: True)
         assert "is mounted there" in refusal(sales, tmp_path / "copy")
-    monkeypatch.setattr(new_directory, "unsafe_file_system", lambda _: "nfs4")
+    monkeypatch.setattr(backup, "unsafe_file_system", lambda _: "nfs4")
     assert "lies on nfs4" in refusal(sales, tmp_path / "copy")
 
 
@@ -201,7 +200,7 @@ def test_a_backup_that_fails_leaves_nothing(
         raise OSError(errno.EACCES, "Permission denied")
 
     with monkeypatch.context() as disk:
-        disk.setattr(new_directory.tempfile, "mkdtemp", failing)
+        disk.setattr(backup.tempfile, "mkdtemp", failing)
         assert f"{tmp_path} cannot be written: Permission" in refusal(sales, tmp_path / "copy")
 
     def interrupted(*_: object) -> None:

@@ -9,8 +9,17 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.admin.timeline import StepView, Timeline, TimelineEvent
-from raytx.orchestrator.admin.waterfall import Phase, Scale, Span, Waterfall, format_duration, lanes
+from raytx.orchestrator.admin.timeline import (
+    Phase,
+    Scale,
+    Span,
+    StepView,
+    Timeline,
+    TimelineEvent,
+    Waterfall,
+    format_duration,
+    lanes,
+)
 from raytx.orchestrator.core.records import Parked
 
 BEGAN = 1_700_000_000_000

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli import console
+from raytx.orchestrator.cli import web
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.console.security import AccessToken
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -34,7 +34,7 @@ def run(data, monkeypatch):
         )
 
     SERVED.clear()
-    monkeypatch.setattr(console, "_serve", keep)
+    monkeypatch.setattr(web, "_run_console", keep)
     runner, commands = CliRunner(), build_cli("actors.orders:app")
     return lambda *arguments, to=data: runner.invoke(
         commands, ["console", "--data", str(to), "--port", "0", *arguments]
@@ -56,7 +56,7 @@ def test_on_loopback_there_is_no_login(run):
 def test_on_other_addresses_the_token_is_created_and_printed_once(run, data):
     first = run("--host", "0.0.0.0", "--allow-host", "Shop.example")
     assert first.exit_code == 0, first.stderr
-    token = AccessToken(data / console.TOKEN_FILE).text
+    token = AccessToken(data / web.TOKEN_FILE).text
     assert f"token: {token} " in first.stdout
     assert "unencrypted" in first.stderr
     access = SERVED["access"]
@@ -65,7 +65,7 @@ def test_on_other_addresses_the_token_is_created_and_printed_once(run, data):
     assert access.is_host("192.0.2.7")
     again = run("--host", "0.0.0.0")
     assert token not in again.stdout
-    assert str(data / console.TOKEN_FILE) in again.stdout
+    assert str(data / web.TOKEN_FILE) in again.stdout
     renewed = run("--new-token")
     assert token not in renewed.stdout
     assert not SERVED["access"].token.matches(token)
@@ -79,7 +79,7 @@ def test_login_on_loopback_is_optional(run):
 
 def test_with_a_certificate_cookies_are_for_tls_only(run, tmp_path, monkeypatch):
     # The files do not exist
-    monkeypatch.setattr(console, "check_certificate", lambda *_: None)
+    monkeypatch.setattr(web, "check_certificate", lambda *_: None)
     result = run(
         "--host",
         "0.0.0.0",

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.cli.list_transactions import transactions_table
+from raytx.orchestrator.cli.transactions import transactions_table
 from raytx.orchestrator.core.records import Parked
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
 

@@ -7,7 +7,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli.main import build_cli, parse_settings
+from raytx.orchestrator.cli.lifecycle import parse_settings
+from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import (
     AppendRequest,

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from raytx.orchestrator.cli import serve
+from raytx.orchestrator.cli import web
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.client import client as client_module
 from raytx.orchestrator.serve import app as app_module
@@ -43,9 +43,9 @@ def run(data, monkeypatch):  # noqa: F811
         monkeypatch.setattr(client_module, "connect", connect)
         monkeypatch.setattr(app_module, "create_app", create_app)
         monkeypatch.setattr(
-            serve, "run_server", lambda _, listener, *__, **___: served.update(at=listener)
+            web, "run_server", lambda _, listener, *__, **___: served.update(at=listener)
         )
-        monkeypatch.setattr(serve, "gc", SimpleNamespace(collect=int, freeze=int))
+        monkeypatch.setattr(web, "gc", SimpleNamespace(collect=int, freeze=int))
         result = CliRunner(env={"RAYTX_TOKEN": None, "RAYTX_WEBHOOK_SECRET": None}).invoke(
             build_cli("actors.orders:app"),
             ["serve", "--data", str(data), "--port", "0", *arguments],
@@ -105,7 +105,7 @@ def test_wrong_options(run, arguments, problem):
 
 
 def test_what_is_missing_is_named(run, monkeypatch):
-    monkeypatch.setattr(serve, "PACKAGES", ("no_such_package",))
+    monkeypatch.setattr(web, "API_PACKAGES", ("no_such_package",))
     result, _ = run()
     assert "pip install 'raytx[serve]'" in result.stderr
 

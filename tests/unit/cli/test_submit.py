@@ -21,9 +21,14 @@ from typer.testing import CliRunner
 
 from raytx.orchestrator.cli import submit as submitting
 from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.cli.submit import IN_FLIGHT_MAX, submit_all
-from raytx.orchestrator.cli.submit_file import Submission, read_submissions
-from raytx.orchestrator.cli.submit_report import ROWS_MAX, Outcomes
+from raytx.orchestrator.cli.submit import (
+    IN_FLIGHT_MAX,
+    ROWS_MAX,
+    Outcomes,
+    Submission,
+    read_submissions,
+    submit_all,
+)
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError

@@ -10,7 +10,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, StrictInt
 
 from raytx.actors.service import Service, State
-from raytx.orchestrator.cli.submit_file import read_submissions
+from raytx.orchestrator.cli.submit import read_submissions
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App

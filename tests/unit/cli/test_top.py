@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.cli.top_snapshot import frame
-from raytx.orchestrator.cli.top_view import size, view
+from raytx.orchestrator.cli.top import frame, size, view
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 

@@ -9,8 +9,8 @@ from starlette.testclient import TestClient
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.console.agent_client import ConnectionState, ConnectionStatus
+from raytx.orchestrator.console.charts import MetricsWindow, RecentMetrics, Sample
 from raytx.orchestrator.console.queries import Queries
-from raytx.orchestrator.console.recent_metrics import MetricsWindow, RecentMetrics, Sample
 from raytx.orchestrator.console.security import Access
 from raytx.orchestrator.console.site import build_site
 from raytx.orchestrator.core.ids import make_id

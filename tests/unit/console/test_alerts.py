@@ -4,7 +4,7 @@ import pytest
 
 from raytx.orchestrator.admin.health import RULES, Backlog, Observed
 from raytx.orchestrator.console.agent_client import ConnectionState, ConnectionStatus
-from raytx.orchestrator.console.alerts import _PAGES, Alert, FirstSeen, alerts_of, breakers_of
+from raytx.orchestrator.console.pages import _PAGES, Alert, FirstSeen, alerts_of, breakers_of
 from unit.console.site import status_of
 
 ATTACHED = ConnectionStatus(ConnectionState.ATTACHED, 5, "")

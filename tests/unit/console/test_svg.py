@@ -2,15 +2,22 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.console.formatting import UNKNOWN, number, saga_metrics, size
-from raytx.orchestrator.console.recent_metrics import (
+from raytx.orchestrator.console.charts import (
+    HEIGHT,
     KEPT_MS,
+    LEFT,
+    RIGHT,
+    TOP,
+    WIDTH,
     MetricsWindow,
     RecentMetrics,
     Sample,
+    Series,
+    axis_end,
+    plot,
     plots,
 )
-from raytx.orchestrator.console.svg import HEIGHT, LEFT, RIGHT, TOP, WIDTH, Series, axis_end, plot
+from raytx.orchestrator.console.formatting import UNKNOWN, number, saga_metrics, size
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from unit.growth import LINEAR, growth

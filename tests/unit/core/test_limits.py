@@ -17,7 +17,7 @@ from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import NotYet, Refused
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.cli.submit_file import Submission, read_submissions
+from raytx.orchestrator.cli.submit import Submission, read_submissions
 from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import (

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 from msgspec.structs import replace
 
-from raytx.orchestrator.admin.backup import back_up
-from raytx.orchestrator.admin.copy import copy_deployment
+from raytx.orchestrator.admin.backup import back_up, copy_deployment
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.records import Decision, Ended, Parked, Resolved
 from raytx.orchestrator.core.settings import Settings

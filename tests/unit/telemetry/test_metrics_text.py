@@ -12,7 +12,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.cli.metrics import FALLBACK, tables
+from raytx.orchestrator.cli.status import FALLBACK, tables
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot

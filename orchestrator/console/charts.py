@@ -1,17 +1,25 @@
-"""Metrics of the last minutes: the newest samples of every actor, and points for the charts."""
+"""The charts of recent metrics and the timeline of a transaction, as SVG geometry.
+
+The templates draw the geometry with attributes and classes, because the content security policy
+forbids inline styles.
+"""
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter, deque
 from copy import copy
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.orchestrator.console.svg import Plot, Series, plot
+from raytx.orchestrator.admin.number_text import plain_number, short_number
+from raytx.orchestrator.admin.timeline import Phase, Scale, format_duration, lanes
 from raytx.orchestrator.telemetry.metrics import quantile, rate_per_s, series, total
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+    from raytx.orchestrator.admin.timeline import Lane, Timeline
 
 # Rates and percentiles are those of this time
 WINDOW_MS = 5_000
@@ -36,6 +44,15 @@ _CHARTS = (
 )
 
 ActorMetrics = dict[str, Any]
+# Of a chart
+WIDTH, HEIGHT = 640, 180
+LEFT, RIGHT, TOP, BOTTOM = 52, 8, 10, 24
+# Of a timeline
+TIMELINE_WIDTH = 1000
+_VALUE_TICKS = 4
+_TIME_TICKS = 5
+# Makes a bar visible that took no time
+_BAR_MIN = 4
 
 
 class Sample(NamedTuple):
@@ -225,3 +242,198 @@ def _split(
 
 def _added(counts: list[int], more: Sequence[int], sign: int) -> list[int]:
     return [was + sign * one for was, one in zip(counts or [0] * len(more), more, strict=True)]
+
+
+class Series(NamedTuple):
+    """One line: (Unix ms, value) in order of time, None is a gap. `kind` names its colour."""
+
+    name: str
+    kind: str
+    points: Sequence[tuple[int, float | None]]
+
+
+class Tick(NamedTuple):
+    """A labelled position on an axis."""
+
+    at: float
+    label: str
+
+
+class Line(NamedTuple):
+    """A series as an SVG path, and its last value."""
+
+    name: str
+    kind: str
+    path: str
+    last: float | None
+
+    @property
+    def last_text(self) -> str:
+        """The last value for people."""
+        return "unknown" if self.last is None else plain_number(self.last)
+
+
+class Plot(NamedTuple):
+    """A chart; `summary` describes it for screen readers."""
+
+    title: str
+    unit: str
+    lines: list[Line]
+    x_ticks: list[Tick]
+    y_ticks: list[Tick]
+    summary: str
+
+
+class Bar(NamedTuple):
+    """A part of a lane; `kind` names its colours."""
+
+    x: int
+    width: int
+    kind: str
+    title: str
+
+
+class DrawnLane(NamedTuple):
+    """One line of a timeline: a step, or the transaction itself."""
+
+    name: str
+    detail: str
+    bars: list[Bar]
+    marks: list[Bar]
+
+
+class Picture(NamedTuple):
+    """A timeline; `compressed` says that long gaps are shortened."""
+
+    lanes: list[DrawnLane]
+    phases: list[str]
+    span: str
+    compressed: bool
+
+
+def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_ms: int) -> Plot:
+    """Draw series over time.
+
+    Args:
+        title: of the chart.
+        unit: of the values.
+        series: the lines.
+        begin_ms: start of the time axis, Unix ms.
+        end_ms: its end, later than the start.
+    """
+    values = [value for one in series for _, value in one.points if value is not None]
+    top = axis_end(max(values, default=0.0))
+    lines = [
+        Line(one.name, one.kind, _path(one, begin_ms, end_ms, top), _last(one)) for one in series
+    ]
+    summary = "; ".join(f"{one.name} {one.last_text}" for one in lines)
+    return Plot(
+        title,
+        unit,
+        lines,
+        _time_ticks(begin_ms, end_ms),
+        _value_ticks(top),
+        f"{title}, now, in {unit}: {summary}",
+    )
+
+
+def picture(found: Timeline, now_ms: int) -> Picture:
+    """Draw the timeline of a transaction.
+
+    Args:
+        found: the transaction.
+        now_ms: Unix ms, the end of what has not ended.
+    """
+    drawn = lanes(found, now_ms)
+    until_ms = found.ended_ms or max(now_ms, found.began_ms)
+    decided_ms = found.decided_ms or until_ms
+    times = {found.began_ms, decided_ms, until_ms}
+    times |= {time for lane in drawn for span in lane.spans for time in (span.from_ms, span.to_ms)}
+    times |= {time for lane in drawn for time in lane.parked_ms}
+    times = {max(time, found.began_ms) for time in times}
+    pen = _Pen(found.began_ms, Scale(times, TIMELINE_WIDTH - _BAR_MIN))
+    whole = [pen.bar(found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
+    if found.decided_ms:
+        whole.append(pen.bar(decided_ms, until_ms, "end", going=not found.ended_ms))
+    steps = [DrawnLane(lane.step, lane.service, pen.bars(lane), pen.marks(lane)) for lane in drawn]
+    present = {span.phase for lane in drawn for span in lane.spans}
+    return Picture(
+        [DrawnLane("transaction", "log", whole, []), *steps],
+        [phase.value for phase in Phase if phase in present],
+        format_duration(max(times) - found.began_ms),
+        pen.scale.compressed,
+    )
+
+
+class _Pen:
+    """Draws spans of time as bars in thousandths of the timeline's width."""
+
+    def __init__(self, began_ms: int, scale: Scale) -> None:
+        self._began_ms, self.scale = began_ms, scale
+
+    def bar(self, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:
+        x, end = (self.scale.column(max(at_ms, self._began_ms)) for at_ms in (from_ms, to_ms))
+        title = f"{kind} {format_duration(max(to_ms - from_ms, 0))}{' so far' if going else ''}"
+        return Bar(x, max(end - x, _BAR_MIN), f"{kind} going" if going else kind, title)
+
+    def bars(self, lane: Lane) -> list[Bar]:
+        return [
+            self.bar(span.from_ms, span.to_ms, span.phase.value, going=span.going)
+            for span in lane.spans
+        ]
+
+    def marks(self, lane: Lane) -> list[Bar]:
+        return [
+            Bar(
+                self.scale.column(max(at_ms, self._began_ms)),
+                _BAR_MIN,
+                "parked",
+                f"parked after {format_duration(max(at_ms - self._began_ms, 0))}",
+            )
+            for at_ms in lane.parked_ms
+        ]
+
+
+def axis_end(value: float) -> float:
+    """The lowest of 1, 2, 4, 5, 8, 10 times a power of ten that is at least a value."""
+    if value <= 0:
+        return 1.0
+    power: float = 10.0 ** math.floor(math.log10(value))
+    return next(factor * power for factor in (1, 2, 4, 5, 8, 10, 20) if factor * power >= value)
+
+
+def _x(at_ms: float, begin_ms: int, end_ms: int) -> float:
+    return round(LEFT + (at_ms - begin_ms) * (WIDTH - LEFT - RIGHT) / (end_ms - begin_ms), 1)
+
+
+def _y(value: float, top: float) -> float:
+    return round(HEIGHT - BOTTOM - value * (HEIGHT - TOP - BOTTOM) / top, 1)
+
+
+def _path(series: Series, begin_ms: int, end_ms: int, top: float) -> str:
+    parts, command = [], "M"
+    for at_ms, value in series.points:
+        if value is None or at_ms < begin_ms:
+            command = "M"
+            continue
+        parts.append(f"{command}{_x(at_ms, begin_ms, end_ms)} {_y(value, top)}")
+        command = "L"
+    return "".join(parts)
+
+
+def _last(series: Series) -> float | None:
+    return series.points[-1][1] if series.points else None
+
+
+def _value_ticks(top: float) -> list[Tick]:
+    values = [top * number / _VALUE_TICKS for number in range(_VALUE_TICKS + 1)]
+    return [Tick(_y(value, top), short_number(value)) for value in values]
+
+
+def _time_ticks(begin_ms: int, end_ms: int) -> list[Tick]:
+    minutes = (end_ms - begin_ms) // 60_000
+    step = max(1, math.ceil(minutes / _TIME_TICKS))
+    return [
+        Tick(_x(end_ms - ago * 60_000, begin_ms, end_ms), f"-{ago} min" if ago else "now")
+        for ago in range(0, minutes + 1, step)
+    ]

@@ -1,0 +1,335 @@
+"""`raytx list`, `show`, `watch` and `audit`: read transactions, with the deployment up or down."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from raytx.orchestrator.admin.timeline import TimelineEvent, format_duration, log_events
+from raytx.orchestrator.cli import output
+from raytx.orchestrator.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    CodeFilter,
+    Data,
+    Json,
+    KeyFilter,
+    OlderFilter,
+    ParkedFilter,
+    SagaFilter,
+    ServiceFilter,
+    SinceFilter,
+    StateFilter,
+    TransactionId,
+    UntilFilter,
+    build_query,
+    existing,
+    import_app,
+)
+from raytx.orchestrator.cli.output import (
+    EXIT_BAD,
+    EXIT_UNREACHABLE,
+    print_note,
+    print_result,
+    report_errors,
+    styled_state,
+)
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.names import (
+    correct_names,
+    deployed_names,
+    unknown_code_hint,
+)
+from raytx.orchestrator.transaction_log.reader import Change, LogFollower, LogReader
+from raytx.orchestrator.values.redaction import redact
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raytx.orchestrator.transaction_log.reader import TransactionSummary
+
+# Terminals of at least so many columns have room for every column, or for all but one.
+WIDE = 130
+MIDDLE = 100
+# Narrower ones show the first digits of an id: its time and partition, which few transactions
+# share. Every command accepts them.
+ID_CHARS = 14
+_STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
+
+
+def list_transactions(
+    *,
+    data: Data = DATA_DEFAULT,
+    state: StateFilter = None,
+    saga: SagaFilter = None,
+    code: CodeFilter = None,
+    service: ServiceFilter = None,
+    parked: ParkedFilter = None,
+    key: KeyFilter = None,
+    since: SinceFilter = None,
+    until: UntilFilter = None,
+    older_than: OlderFilter = None,
+    after: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="Continue after this transaction: the next page."),
+    ] = None,
+    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Transactions on a page.")] = 50,
+    as_json: Json = False,
+) -> None:
+    """List transactions, the newest first; works with the deployment up or down.
+
+    Example: raytx list --state aborted --service payment --since 15m
+    """
+    with report_errors(as_json=as_json):
+        query = build_query(
+            state=state,
+            saga=saga,
+            code=code,
+            service=service,
+            parked=parked,
+            key=key,
+            since=since,
+            until=until,
+            older_than=older_than,
+            limit=limit,
+        )
+        place = existing(data)
+        with closing(LogReader(place.read_log())) as log:
+            query = correct_names(query, log, lambda: deployed_names(place))
+            found = log.find(
+                msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
+            )
+            print_note("" if found else unknown_code_hint(query.code, log))
+        plain = [_summary_json(one) for one in found]
+        table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
+        print_result(
+            {"transactions": plain}, table if found else "no transaction matches", as_json=as_json
+        )
+
+
+def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
+    """List transactions, one a line, with the columns that the terminal has room for.
+
+    Args:
+        found: in the order to show.
+        now_ms: Unix ms, for their age.
+        width: columns of the terminal.
+    """
+    cells: dict[str, Callable[[TransactionSummary], Text]] = {
+        "transaction": lambda one: Text(
+            one.transaction if width >= WIDE else one.transaction[:ID_CHARS]
+        ),
+        "state": _state,
+        "saga": lambda one: Text(
+            f"{one.saga} v{one.version}" if width >= WIDE or one.version > 1 else one.saga
+        ),
+        "business key": lambda one: Text(redact(one.business_key) or "-"),
+        "began": lambda one: Text(iso(one.began_ms)),
+        "age": lambda one: Text(format_duration(max(now_ms - one.began_ms, 0))),
+        "code": lambda one: Text(", ".join(dict.fromkeys(code for code, _ in _reasons(one)))),
+        "service/step": lambda one: Text(
+            ", ".join(dict.fromkeys(step for _, step in _reasons(one)))
+        ),
+    }
+    omitted = (
+        set()
+        if width >= WIDE
+        else {"began"}
+        if width >= MIDDLE
+        else {"began", "age", "service/step"}
+    )
+    headers = [name for name in cells if name not in omitted]
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for header in headers:
+        table.add_column(header, no_wrap=header in {"transaction", "state", "age"}, overflow="fold")
+    for one in found:
+        table.add_row(*(cells[header](one) for header in headers))
+    return table
+
+
+def _summary_json(one: TransactionSummary) -> dict[str, Any]:
+    # Scripts unpack these arrays, so they keep their length when the record gains a field
+    parked = [
+        [step.transaction, step.step, step.code, step.message, step.at_ms, step.service]
+        for step in one.parked_steps
+    ]
+    found = msgspec.to_builtins(one) | {"parked_steps": [["parked", *step] for step in parked]}
+    return {**redact(found), "transaction": one.transaction}
+
+
+def _state(one: TransactionSummary) -> Text:
+    state = styled_state(one.state)
+    return state.append(" parked", style="bold yellow") if one.parked else state
+
+
+def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
+    """Code and service/step of the abort and of every parked step."""
+    reasons = [(one.code, f"{one.service}/{one.step}" if one.service else "")] if one.code else []
+    return reasons + [
+        (parked.code, f"{parked.service}/{parked.step}".strip("/")) for parked in one.parked_steps
+    ]
+
+
+def show(
+    context: typer.Context,
+    transaction: TransactionId,
+    *,
+    data: Data = DATA_DEFAULT,
+    app: AppPath = None,
+    as_json: Json = False,
+) -> None:
+    """Show the timeline of one transaction, and the traceback if a service's code raised.
+
+    It works with the deployment up or down.
+
+    Example: raytx show 01a20528b877ed0000000100000003e2
+    """
+    with report_errors(as_json=as_json):
+        from raytx.orchestrator.admin.timeline import timeline  # noqa: PLC0415
+        from raytx.orchestrator.admin.tracebacks import tracebacks_of  # noqa: PLC0415
+
+        place = existing(data)
+        found = timeline(place.path, import_app(place, app, str(context.obj)), transaction)
+        failed = tracebacks_of(found, place.path / "logs")
+        plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
+        texts = [Text(f"\nstep {one.step}, attempt {one.attempt}:\n{one.text}") for one in failed]
+        print_result(plain, Group(found.render(), *texts), as_json=as_json)
+
+
+def watch(
+    transaction: Annotated[
+        str | None,
+        typer.Argument(metavar="ID", help="Follow only this transaction, until it has ended."),
+    ] = None,
+    *,
+    data: Data = DATA_DEFAULT,
+    state: StateFilter = None,
+    saga: SagaFilter = None,
+    code: CodeFilter = None,
+    service: ServiceFilter = None,
+    parked: ParkedFilter = None,
+    key: KeyFilter = None,
+    since: SinceFilter = None,
+    until: UntilFilter = None,
+    older_than: OlderFilter = None,
+    limit_s: Annotated[
+        float | None,
+        typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop after so many seconds."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Print what happens to transactions, live; works with the deployment up or down.
+
+    With an ID, the command ends with the transaction: exit 0 if it committed, 1 if it aborted, 3 if
+    it is still undecided. Without one, it follows every transaction that matches the filters, until
+    Ctrl-C. With --json, each line is one object.
+
+    Example: raytx watch --saga place_order --state aborted
+    """
+    with report_errors(as_json=as_json):
+        query = build_query(
+            state=state,
+            saga=saga,
+            code=code,
+            service=service,
+            parked=parked,
+            key=key,
+            since=since,
+            until=until,
+            older_than=older_than,
+        )
+        place = existing(data)
+        with closing(LogReader(place.read_log())) as log:
+            query = correct_names(query, log, lambda: deployed_names(place))
+            print_note(unknown_code_hint(query.code, log))
+            transaction = transaction and log.identify(transaction, "ID")
+        last: Change | None = None
+        with LogFollower(place.read_log()) as follower, contextlib.suppress(KeyboardInterrupt):
+            changes = (
+                follower.changes(query, limit_s)
+                if transaction is None
+                else follower.transaction(transaction, limit_s)
+            )
+            for last in changes:
+                _print_change(last, as_json=as_json)
+    if transaction is not None and last is not None:
+        if last[1].code:
+            raise typer.Exit(EXIT_BAD)
+        if not last[1].decided_ms:
+            raise typer.Exit(EXIT_UNREACHABLE)
+
+
+def _print_change(change: Change, *, as_json: bool) -> None:
+    record, summary = change
+    console = output.console()
+    for _, event in log_events(record):
+        transaction = {
+            "transaction": summary.transaction,
+            "saga": summary.saga,
+            "business_key": redact(summary.business_key),
+            "sequence": record.sequence,
+        }
+        if as_json:
+            typer.echo(json.dumps({"time": iso(event.at_ms), **_event_json(event), **transaction}))
+        else:
+            console.print(_line(event, transaction), soft_wrap=True)
+
+
+def _event_json(event: TimelineEvent) -> dict[str, Any]:
+    return {
+        "at_ms": event.at_ms,
+        "what": event.what,
+        "step": event.step,
+        "service": event.service,
+        "attempts": event.attempts,
+        "code": event.code,
+        "message": event.message,
+    }
+
+
+def _line(event: TimelineEvent, transaction: dict[str, Any]) -> Text:
+    style = next((style for word, style in _STYLES.items() if word in event.what), "")
+    line = Text.assemble(f"{iso(event.at_ms)}  {transaction['transaction']}  ", (event.what, style))
+    for part in _details(event):
+        line.append(part)
+    if transaction["business_key"]:
+        line.append(f"  ({transaction['business_key']})", "dim")
+    return line
+
+
+def _details(event: TimelineEvent) -> Iterator[str]:
+    if event.step:
+        yield f"  {event.service + '/' if event.service else ''}{event.step}"
+    if event.code:
+        yield f"  {event.code}"
+    if event.message:
+        yield f": {event.message}"
+
+
+def audit(
+    context: typer.Context, *, data: Data = DATA_DEFAULT, app: AppPath = None, as_json: Json = False
+) -> None:
+    """Check every transaction against the log and all services; exit 1 if anything is wrong.
+
+    Works with the deployment up or down.
+
+    Example: raytx audit --data orders --json
+    """
+    with report_errors(as_json=as_json):
+        from raytx.orchestrator.admin.audit import audit as run_audit  # noqa: PLC0415
+
+        place = existing(data)
+        with output.progress_bar() as progress:
+            report = run_audit(place.path, import_app(place, app, str(context.obj)), progress)
+        print_result(report.to_json(), output.audit_text(report), as_json=as_json)
+    raise typer.Exit(0 if report.ok else EXIT_BAD)

@@ -1,0 +1,488 @@
+"""`raytx console` and `raytx serve`, and the web server that runs both."""
+
+from __future__ import annotations
+
+import gc
+import importlib.util
+import os
+import resource
+import signal
+import socket
+import ssl
+import sys
+import webbrowser
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raytx.orchestrator.cli.options import DATA_DEFAULT, AppPath, Data, app_path, existing
+from raytx.orchestrator.cli.output import report_errors
+from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Iterable
+
+    from raytx.orchestrator.console.security import Access
+
+CONSOLE_PORT_DEFAULT = 8300
+CONSOLE_CONNECTIONS_MAX = 100
+CONSOLE_SHUTDOWN_S_MAX = 3
+TOKEN_FILE = "console.token"  # noqa: S105 - a name
+# Packages of the extra `console`
+CONSOLE_PACKAGES = ("itsdangerous", "jinja2", "starlette", "uvicorn")
+API_PORT_DEFAULT = 8400
+API_CONNECTIONS_MAX = 10_000
+API_SHUTDOWN_S_MAX = 15
+TOKEN_VARIABLE = "RAYTX_TOKEN"  # noqa: S105 - a name
+SECRET_VARIABLE = "RAYTX_WEBHOOK_SECRET"  # noqa: S105 - a name
+# Packages of the extra `serve`
+API_PACKAGES = ("httpx2", "itsdangerous", "jinja2", "starlette", "uvicorn")
+
+Host = Annotated[
+    str,
+    typer.Option(
+        help="Address to listen on; by default only this machine reaches it. Others need a token."
+    ),
+]
+Port = Annotated[int, typer.Option(min=0, max=65_535, help="0 = any free port.")]
+TokenFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        help=f"Has the bearer token that requests need; else the variable {TOKEN_VARIABLE}.",
+    ),
+]
+AllowedHosts = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME", help="Another host name of this server without a token; repeatable."
+    ),
+]
+AllowedOrigins = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="ORIGIN",
+        help="Let the pages of this web site call the API (CORS), such as https://shop.example; "
+        "repeatable.",
+    ),
+]
+PathPrefix = Annotated[
+    str,
+    typer.Option(
+        metavar="PATH", help="The path under which a proxy publishes the API, such as /shop."
+    ),
+]
+Webhooks = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="[SAGA=]URL",
+        help="Send the outcomes of a saga, or of all others, to this URL; repeatable.",
+    ),
+]
+SecretFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", help=f"Signs webhooks (whsec_...); else the variable {SECRET_VARIABLE}."
+    ),
+]
+Address = Annotated[
+    str | None,
+    typer.Option(help="Ray cluster to start a deployment on, if none runs on the directory."),
+]
+# For everything but connections: readers of the log, the deployment's sockets, webhooks
+FILES_RESERVED = 256
+
+Certificate = Annotated[
+    Path | None, typer.Option(metavar="PEM", help="Serve TLS with this certificate chain.")
+]
+PrivateKey = Annotated[
+    Path | None, typer.Option(metavar="PEM", help="Private key of the certificate.")
+]
+
+
+def console(
+    context: typer.Context,
+    *,
+    data: Data = DATA_DEFAULT,
+    host: Annotated[
+        str, typer.Option(help="Address to listen on; by default only this machine reaches it.")
+    ] = "127.0.0.1",
+    port: Annotated[
+        int, typer.Option(min=0, max=65_535, help="0 = any free port.")
+    ] = CONSOLE_PORT_DEFAULT,
+    open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
+    login: Annotated[
+        bool, typer.Option("--login", help="Ask for the token on loopback, too.")
+    ] = False,
+    new_token: Annotated[
+        bool, typer.Option("--new-token", help="Make a new token; the old one is void.")
+    ] = False,
+    allow_host: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Another host name of this console; repeatable."),
+    ] = None,
+    certificate: Certificate = None,
+    private_key: PrivateKey = None,
+    app: AppPath = None,
+) -> None:
+    """Show transactions on a web page, and act on them; read-only while the deployment is down.
+
+    Example: raytx console --data orders --open
+    """
+    with report_errors(as_json=False):
+        check_packages("console", CONSOLE_PACKAGES)
+        place = existing(data)
+        check_certificate(certificate, private_key)
+        listener = listen(host, port)
+        try:
+            access = _access(
+                place,
+                host,
+                listener,
+                login=login,
+                new_token=new_token,
+                names=allow_host or [],
+                over_tls=certificate is not None,
+            )
+            url = url_of(host, listener, over_tls=access.over_tls)
+            typer.echo(f"console of {place.data}: {url}  (Ctrl-C ends it)")
+            _print_token(access, place)
+            if open_browser:
+                webbrowser.open(url)
+            _run_console(
+                place,
+                app_path(place, app, str(context.obj)),
+                access,
+                listener,
+                certificate,
+                private_key,
+            )
+        finally:
+            listener.close()
+
+
+def _access(
+    place: Place,
+    host: str,
+    listener: socket.socket,
+    *,
+    login: bool,
+    new_token: bool,
+    names: list[str],
+    over_tls: bool,
+) -> Access:
+    # Starlette belongs to the extra
+    from raytx.orchestrator.console import security  # noqa: PLC0415
+
+    address, port = listener.getsockname()[:2]
+    on_loopback = is_loopback(address)
+    own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), host]
+    needs_token = login or new_token or not on_loopback
+    return security.Access(
+        token=security.AccessToken(place.path / TOKEN_FILE, renew=new_token)
+        if needs_token
+        else None,
+        names=frozenset(name.lower() for name in ("localhost", *own, *names)),
+        any_address=not on_loopback,
+        over_tls=over_tls,
+        cookie=f"raytx_console_{port}",
+    )
+
+
+def _print_token(access: Access, place: Place) -> None:
+    if access.token is None:
+        return
+    path = place.path / TOKEN_FILE
+    typer.echo(
+        f"token: {access.token.text}  (printed only once; it is stored in {path})"
+        if access.token.is_new
+        else f"token: see {path}"
+    )
+    if access.any_address and not access.over_tls:
+        typer.echo(
+            "warning: token and pages are sent unencrypted: use --certificate and --private-key, "
+            "or an SSH tunnel to a console on loopback",
+            err=True,
+        )
+
+
+def _run_console(  # noqa: PLR0917
+    place: Place,
+    app: str,
+    access: Access,
+    listener: socket.socket,
+    certificate: Path | None,
+    private_key: Path | None,
+) -> None:
+    # Only this command needs them
+    from raytx.orchestrator.console.agent_client import AgentClient  # noqa: PLC0415
+    from raytx.orchestrator.console.queries import Queries  # noqa: PLC0415
+    from raytx.orchestrator.console.site import build_site  # noqa: PLC0415
+
+    agent = AgentClient(place)
+    site = build_site(Queries(place, app), agent, access)
+    agent.start()
+    try:
+        run_server(
+            site,
+            listener,
+            certificate,
+            private_key,
+            connections_max=CONSOLE_CONNECTIONS_MAX,
+            shutdown_s_max=CONSOLE_SHUTDOWN_S_MAX,
+        )
+    finally:
+        agent.close()
+
+
+def serve(
+    context: typer.Context,
+    *,
+    data: Data = DATA_DEFAULT,
+    host: Host = "127.0.0.1",
+    port: Port = API_PORT_DEFAULT,
+    token_file: TokenFile = None,
+    allow_host: AllowedHosts = None,
+    allow_origin: AllowedOrigins = None,
+    path_prefix: PathPrefix = "",
+    webhook: Webhooks = None,
+    webhook_secret_file: SecretFile = None,
+    certificate: Certificate = None,
+    private_key: PrivateKey = None,
+    app: AppPath = None,
+    address: Address = None,
+) -> None:
+    """Accept transactions over HTTP; /docs on its address describes the API.
+
+    Uses the deployment that runs on the data directory, or starts one for as long as it serves.
+
+    Example: raytx serve --data orders --port 8400
+    """
+    with report_errors(as_json=False):
+        check_packages("serve", API_PACKAGES)
+        check_certificate(certificate, private_key)
+        token = _token(token_file, host)
+        urls = _webhooks(webhook or [])
+        secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
+        listener = listen(host, port)
+        # The packages of the extra, and Ray's client, take a second to import
+        from raytx.orchestrator.client.client import connect  # noqa: PLC0415
+        from raytx.orchestrator.serve.app import create_app  # noqa: PLC0415
+
+        place = place_at(data)
+        with (
+            listener,
+            connect(
+                place.path, app=app_path(place, app, str(context.obj)), address=address
+            ) as client,
+        ):
+            api = create_app(
+                client,
+                token=token,
+                allowed_hosts=allow_host or [],
+                webhooks=urls,
+                webhook_secret=secret,
+                allowed_origins=allow_origin or [],
+                path_prefix=path_prefix,
+            )
+            url = url_of(host, listener, over_tls=certificate is not None) + path_prefix.lstrip("/")
+            typer.echo(f"HTTP API of {place.data}: {url}  (Ctrl-C ends it)")
+            # What is loaded now stays: the collector need not look at it again
+            gc.collect()
+            gc.freeze()
+            run_server(
+                api,
+                listener,
+                certificate,
+                private_key,
+                connections_max=API_CONNECTIONS_MAX,
+                shutdown_s_max=API_SHUTDOWN_S_MAX,
+                before_shutdown=api.state.end_waits,
+                lifespan=True,
+            )
+
+
+def _token(file: Path | None, host: str) -> str | None:
+    """The token that requests need; only an address of this machine may go without one."""
+    token = _secret("--token-file", file, TOKEN_VARIABLE)
+    if token is None and not is_loopback(host):
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"--host {host}: other machines reach this address, so requests need a token; give "
+            f"--token-file, or set {TOKEN_VARIABLE}",
+        )
+    return token
+
+
+def _secret(option: str, file: Path | None, variable: str) -> str | None:
+    """The secret from a file or, without one, from an environment variable."""
+    if file is None:
+        return os.environ.get(variable, "").strip() or None
+    try:
+        text = file.read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise DefiniteError(ErrorCode.CONFIG, f"{option}: {file} cannot be read: {error}") from None
+    if not text:
+        raise DefiniteError(ErrorCode.CONFIG, f"{option}: {file} is empty")
+    return text
+
+
+def _webhooks(given: list[str]) -> dict[str, str]:
+    """URLs by the saga's name; "*" stands for all other sagas."""
+    urls: dict[str, str] = {}
+    for text in given:
+        saga, equals, url = text.partition("=")
+        # The URL may have an equals sign too
+        if not equals or not saga.isidentifier():
+            saga, url = "*", text
+        if saga in urls:
+            raise DefiniteError(
+                ErrorCode.CONFIG, f"--webhook: two URLs for {'all sagas' if saga == '*' else saga}"
+            )
+        urls[saga] = url
+    return urls
+
+
+def check_packages(command: str, names: Iterable[str]) -> None:
+    """Check that the packages of a command's extra, which has its name, are installed.
+
+    Raises:
+        DefiniteError: E_CONFIG, with what to install.
+    """
+    missing = [name for name in names if importlib.util.find_spec(name) is None]
+    if missing:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"raytx {command} needs {', '.join(missing)}: pip install 'raytx[{command}]'",
+        )
+
+
+def check_certificate(certificate: Path | None, private_key: Path | None) -> None:
+    """Check that a server can use a certificate; None = it serves without TLS.
+
+    Raises:
+        DefiniteError: E_CONFIG.
+    """
+    if certificate is None:
+        if private_key is not None:
+            raise DefiniteError(ErrorCode.CONFIG, "--private-key: give its --certificate too")
+        return
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, private_key)
+    except (OSError, ssl.SSLError) as error:
+        raise DefiniteError(
+            ErrorCode.CONFIG, f"--certificate, --private-key: they cannot be used: {error}"
+        ) from None
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Listen on an address; port 0 = any free one.
+
+    Raises:
+        DefiniteError: E_CONFIG: that is not possible.
+    """
+    try:
+        family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        return socket.create_server((host, port), family=family)
+    except OSError as error:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"--host {host} --port {port}: {error.strerror or error}; choose another port",
+        ) from None
+
+
+def url_of(host: str, listener: socket.socket, *, over_tls: bool) -> str:
+    """The URL of a server that listens."""
+    shown = f"[{host}]" if ":" in host else host
+    return f"{'https' if over_tls else 'http'}://{shown}:{listener.getsockname()[1]}/"
+
+
+def run_server(
+    app: Any,
+    listener: socket.socket,
+    certificate: Path | None,
+    private_key: Path | None,
+    *,
+    connections_max: int,
+    shutdown_s_max: int,
+    before_shutdown: Callable[[], None] = lambda: None,
+    lifespan: bool = False,
+) -> None:
+    """Serve an ASGI application until SIGTERM or SIGINT; requests under way are finished then.
+
+    Args:
+        app: the application.
+        listener: where it listens.
+        certificate: for TLS; None = without.
+        private_key: of the certificate, if that does not contain it.
+        connections_max: further ones are refused; fewer if the open-file limit demands it.
+        shutdown_s_max: how long the requests under way may take at the end.
+        before_shutdown: called on the event loop when the end begins.
+        lifespan: whether the application has to be told of its start and end.
+    """
+    # Only the two commands need it
+    import uvicorn  # noqa: PLC0415
+
+    class Server(uvicorn.Server):
+        async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+            before_shutdown()
+            await super().shutdown(sockets)
+
+    served_max, sockets_max = connection_limits(connections_max)
+    config = uvicorn.Config(
+        app,
+        http=_bounded_protocol(sockets_max),
+        log_level="warning",
+        access_log=False,
+        server_header=False,
+        proxy_headers=False,
+        lifespan="on" if lifespan else "off",
+        limit_concurrency=served_max,
+        timeout_graceful_shutdown=shutdown_s_max,
+        ssl_certfile=certificate,
+        ssl_keyfile=private_key,
+    )
+    # Uvicorn raises the signal again after its orderly shutdown
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: sys.exit(0))
+    Server(config).run([listener])
+
+
+def connection_limits(wanted: int) -> tuple[int, int]:
+    """Fit the connections into the open-file limit, which is raised first as far as is allowed.
+
+    Returns:
+        How many connections are served, and how many are accepted. Those in between get a 503.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = wanted + wanted // 4 + FILES_RESERVED
+    if soft < needed:
+        soft = min(needed, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    sockets_max = soft - min(FILES_RESERVED, soft // 2)
+    served_max = min(wanted, sockets_max - sockets_max // 5)
+    if served_max < wanted:
+        typer.echo(
+            f"raytx: the open-file limit of {soft} allows {served_max} connections; "
+            f"{wanted} need a hard limit of {needed} (ulimit -Hn, LimitNOFILE)",
+            err=True,
+        )
+    return served_max, sockets_max
+
+
+def _bounded_protocol(sockets_max: int) -> Any:
+    """Uvicorn's own limit answers requests with 503, but it accepts any number of connections."""
+    from uvicorn.protocols.http.auto import AutoHTTPProtocol  # noqa: PLC0415 - an extra
+
+    class BoundedProtocol(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
+        def connection_made(self, transport: asyncio.Transport) -> None:
+            super().connection_made(transport)
+            if len(self.connections) > sockets_max:
+                transport.abort()
+
+    return BoundedProtocol
