@@ -276,6 +276,9 @@ class Operator:
         """Refuse an unknown name; a pause can end although the app no longer has that name."""
         what, name = ("service", service) if saga is None else ("saga", saga)
         known = set(getattr(names_of(self._client.deployment.app), what))
+        # A reload may have added names since this process imported the app
+        record = self._client.deployment.record
+        known |= set(record.services if saga is None else record.input_shapes)
         if kind is ActKind.RESUME:
             known |= {getattr(one, what) for one in self.pauses().paused} - {""}
         if name not in known:

@@ -220,13 +220,15 @@ def _run_console(  # noqa: PLR0917
     private_key: Path | None,
 ) -> None:
     # Only this command needs them
-    from raytx.orchestrator.console.agent_client import AgentClient  # noqa: PLC0415
+    from raytx.orchestrator.console.connection import Connection  # noqa: PLC0415
     from raytx.orchestrator.console.queries import Queries  # noqa: PLC0415
     from raytx.orchestrator.console.site import build_site  # noqa: PLC0415
 
-    agent = AgentClient(place)
-    site = build_site(Queries(place, app), agent, access)
-    agent.start()
+    queries, connection = Queries(place, app), Connection(place)
+    # Import the app before the connection does, so that the pages know which run it belongs to
+    queries.deployed()
+    site = build_site(queries, connection, access)
+    connection.start()
     try:
         run_server(
             site,
@@ -237,7 +239,7 @@ def _run_console(  # noqa: PLR0917
             shutdown_s_max=CONSOLE_SHUTDOWN_S_MAX,
         )
     finally:
-        agent.close()
+        connection.close()
 
 
 def serve(

@@ -217,7 +217,7 @@ class ActionPages:
 
     def _run(self, action: Action, who: str, reason: str) -> ActionResult:
         try:
-            value = self._site.agent.request(action.name, action.arguments(who, reason))
+            value = self._site.connection.request(action.name, action.arguments(who, reason))
         except RaytxError as error:
             definite = not isinstance(error, IndefiniteError)
             return ActionResult(action, who, reason, None, error.message, error.code, definite)

@@ -10,8 +10,8 @@ from starlette.responses import RedirectResponse
 
 from raytx.orchestrator.admin import health
 from raytx.orchestrator.console.actions import offered_for
-from raytx.orchestrator.console.agent_client import ConnectionState
 from raytx.orchestrator.console.charts import MetricsWindow, picture, plots
+from raytx.orchestrator.console.connection import ConnectionState
 from raytx.orchestrator.console.formatting import (
     SAGA_COLUMNS,
     SERVICE_COLUMNS,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from raytx.orchestrator.admin.health import Observed
-    from raytx.orchestrator.console.agent_client import ConnectionStatus
+    from raytx.orchestrator.console.connection import ConnectionStatus
     from raytx.orchestrator.console.site import Site
 
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
@@ -60,9 +60,9 @@ _NUMBERS = re.compile(r"\d+")
 
 def overview(site: Site, request: Request) -> Response:
     """What is wrong, what failed last, and how every saga is doing."""
-    sample, window = site.agent.latest(), site.agent.window()
+    sample, window = site.connection.latest(), site.connection.window()
     observed = site.queries.observed(sample.statuses if sample else [])
-    found = alerts_of(site.agent.status, observed, site.queries.place.data)
+    found = alerts_of(site.connection.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
     return site.render(
         request,
@@ -77,7 +77,7 @@ def overview(site: Site, request: Request) -> Response:
         sagas=saga_metrics(
             window, MetricsWindow(None, sample) if sample else None, site.queries.deployed().sagas
         ),
-        plots=plots(site.agent.metrics.points(), site.now_ms()),
+        plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
 
 
@@ -142,7 +142,7 @@ def parked(site: Site, request: Request) -> Response:
 
 def services(site: Site, request: Request) -> Response:
     """The state of every service and saga."""
-    sample, deployed = site.agent.latest(), site.queries.deployed()
+    sample, deployed = site.connection.latest(), site.queries.deployed()
     return site.render(
         request,
         "services.html",
@@ -151,14 +151,14 @@ def services(site: Site, request: Request) -> Response:
         pauses=site.queries.pauses(),
         breakers=breakers_of(sample.statuses if sample else []),
         columns=SERVICE_COLUMNS,
-        cells=service_cells(site.agent.window(), deployed.services),
+        cells=service_cells(site.connection.window(), deployed.services),
         blanks=[UNKNOWN] * len(SERVICE_COLUMNS),
     )
 
 
 def shards(site: Site, request: Request) -> Response:
     """The state of the shards and the transaction log."""
-    sample, window = site.agent.latest(), site.agent.window()
+    sample, window = site.connection.latest(), site.connection.window()
     statuses = [
         status
         for status in (sample.statuses if sample else [])

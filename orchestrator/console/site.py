@@ -19,7 +19,7 @@ from starlette.staticfiles import StaticFiles
 
 from raytx.orchestrator.console import pages
 from raytx.orchestrator.console.actions import ActionPages
-from raytx.orchestrator.console.agent_client import ConnectionState
+from raytx.orchestrator.console.connection import ConnectionState
 from raytx.orchestrator.console.formatting import (
     UNKNOWN,
     age,
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp
 
-    from raytx.orchestrator.console.agent_client import AgentClient
+    from raytx.orchestrator.console.connection import Connection
     from raytx.orchestrator.console.queries import Queries
     from raytx.orchestrator.console.security import Access
 
@@ -54,15 +54,15 @@ _STATUS_OF = {
 }
 
 
-def build_site(queries: Queries, agent: AgentClient, access: Access) -> ASGIApp:
+def build_site(queries: Queries, connection: Connection, access: Access) -> ASGIApp:
     """The console.
 
     Args:
         queries: reads the data directory.
-        agent: the connection to the deployment.
+        connection: the connection to the deployment.
         access: who may use the console.
     """
-    return Site(queries, agent, access).guard
+    return Site(queries, connection, access).guard
 
 
 class Site:
@@ -73,8 +73,8 @@ class Site:
         first_seen: when each alert was first seen.
     """
 
-    def __init__(self, queries: Queries, agent: AgentClient, access: Access) -> None:
-        self.queries, self.agent, self.access = queries, agent, access
+    def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
+        self.queries, self.connection, self.access = queries, connection, access
         self.first_seen = FirstSeen()
         self._templates = _templates()
         actions = ActionPages(self)
@@ -104,7 +104,7 @@ class Site:
     @property
     def can_act(self) -> bool:
         """Whether operator actions are possible now."""
-        return self.agent.status.state is ConnectionState.ATTACHED
+        return self.connection.status.state is ConnectionState.ATTACHED
 
     def now_ms(self) -> int:
         """Unix time, ms."""
@@ -128,7 +128,7 @@ class Site:
             "may_read": self.access.may_read(request),
             "form_token": request.state.form_token,
             "data": self.queries.place.data,
-            "connection": self.agent.status,
+            "connection": self.connection.status,
             "can_act": self.can_act,
             "is_app_outdated": self.queries.is_app_outdated,
             "now_ms": now_ms,

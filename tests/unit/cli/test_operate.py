@@ -74,7 +74,8 @@ class Client:
     """Answers acts as it is told; only what an operator asks of a client."""
 
     def __init__(self, data: Path, *answers: Outcome | Exception) -> None:
-        self.deployment = SimpleNamespace(data_dir=data, app=shop)
+        record = SimpleNamespace(services=list(shop.by_service), input_shapes={})
+        self.deployment = SimpleNamespace(data_dir=data, app=shop, record=record)
         self.acts: list[tuple[Any, ...]] = []
         self.abandoned: list[Handle] = []
         self._answers = list(answers)

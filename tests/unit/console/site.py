@@ -8,8 +8,8 @@ from anyio.from_thread import BlockingPortal
 from starlette.testclient import TestClient
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.console.agent_client import ConnectionState, ConnectionStatus
 from raytx.orchestrator.console.charts import MetricsWindow, RecentMetrics, Sample
+from raytx.orchestrator.console.connection import ConnectionState, ConnectionStatus
 from raytx.orchestrator.console.queries import Queries
 from raytx.orchestrator.console.security import Access
 from raytx.orchestrator.console.site import build_site
@@ -38,8 +38,8 @@ HOSTILE = "<script>alert('1')</script>\"><img src=x onerror=alert(2)>"
 INPUT = {"stock": [{"sku": "A1", "quantity": 10}], "card_token": "tok_canary", "note": HOSTILE}
 
 
-class FakeAgent:
-    """Stands in for `AgentClient`."""
+class FakeConnection:
+    """Stands in for `Connection`."""
 
     def __init__(self) -> None:
         self.status = ConnectionStatus(ConnectionState.DOWN, BEGAN_MS, "no deployment runs")
@@ -158,7 +158,7 @@ class ConsoleSite:
     def __init__(
         self, directory: DataDirectory, access: Access, app: str = "actors.orders:app"
     ) -> None:
-        self.link, self.access, self.directory = FakeAgent(), access, directory
+        self.link, self.access, self.directory = FakeConnection(), access, directory
         self.application = build_site(Queries(directory, app), self.link, access)
 
     def browser(self, host: str = "127.0.0.1:8300", *, raises: bool = True) -> TestClient:

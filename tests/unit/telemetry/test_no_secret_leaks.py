@@ -26,7 +26,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from unit.console.site import FakeAgent
+from unit.console.site import FakeConnection
 from unit.shop.shop_in_process import Shop
 
 TRANSACTIONS = 14
@@ -131,7 +131,7 @@ class Pages:
         from starlette.testclient import TestClient  # noqa: PLC0415 - of the extra `console`
 
         self._browser = TestClient(
-            build_site(Queries(DataDirectory(data), APP), FakeAgent(), Access()), base_url=SITE
+            build_site(Queries(DataDirectory(data), APP), FakeConnection(), Access()), base_url=SITE
         )
         self._answers, self.count = answers, 0
 
