@@ -9,6 +9,7 @@ from pydantic import ValidationError
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import print_result, report_errors
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import describe, encoded_reader
 from raytx.orchestrator.values.json_documents import exact_input, has_exact_numbers, read_document
 
@@ -51,7 +52,8 @@ def _read_request(known: "Query", request: dict[str, Any]) -> Any:
     """Read the request here, since plain data would carry its numbers as floats."""
     read = encoded_reader(known.request)
     try:
-        return read(exact_input(known.request, request, read))
+        exact = fresh_context().run(exact_input, known.request, request, read)
+        return fresh_context().run(read, exact)
     except ValidationError as error:
         raise DefiniteError(ErrorCode.INVALID_INPUT, f"{known.name}: {describe(error)}") from None
 

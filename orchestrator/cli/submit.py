@@ -32,7 +32,7 @@ from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.user_code import describe_failure
+from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import field_name, input_reader
 from raytx.orchestrator.values.json_documents import (
     compression_of,
@@ -351,7 +351,7 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         saga = app.saga(found.saga)
     _check_names(found.input, saga)
     try:
-        found = found._replace(input=exact_input(saga.input, found.input))
+        found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
         _check_input(saga, found.input)
     except ValidationError as error:
         raise _wrong(f"{saga.name}: {_hint(error, found.input) or describe(error)}") from None
@@ -367,7 +367,7 @@ def _check_input(saga: Saga, data: dict[str, Any]) -> None:
         saga.encode_input(data)
     except DefiniteError:
         with suppress(RecursionError):
-            input_reader(saga.input)(data)
+            fresh_context().run(input_reader(saga.input), data)
         raise
 
 

@@ -47,7 +47,7 @@ from raytx.orchestrator.serve.requests import (
 )
 from raytx.orchestrator.serve.webhooks import Webhooks
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.user_code import describe_failure
+from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import describe, field_name, input_reader
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
 from raytx.orchestrator.values.redaction import redact
@@ -307,7 +307,7 @@ class HttpApi:
 def _input_of(saga: Saga, body: bytes) -> Any:
     document = json_of(body)
     try:
-        return exact_input(saga.input, document)
+        return fresh_context().run(exact_input, saga.input, document)
     except ValidationError as error:
         raise _misfit(f"{saga.name}: {describe(error)}", error) from None
     except TypeError as error:
@@ -324,7 +324,7 @@ def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
     # The app's validators may raise anything
     with suppress(Exception):
         try:
-            input_reader(saga.input)(data)
+            fresh_context().run(input_reader(saga.input), data)
         except ValidationError as cause:
             return _misfit(error.message, cause)
     return _misfit(error.message)

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.serve.documents import KEY_HEADER, Event, Problem, Transaction
 from raytx.orchestrator.serve.requests import WAIT_S, WAIT_S_MAX
+from raytx.orchestrator.user_code import fresh_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -167,7 +168,8 @@ def _submit(saga: Saga, schema: Json) -> Json:
     content: Json = {"schema": schema}
     # The saga may have no example, or one that JSON cannot show
     with suppress(RaytxError, ValueError):
-        content["example"] = json.loads(saga.sample(0).model_dump_json(by_alias=True))
+        example = fresh_context().run(lambda: saga.sample(0).model_dump_json(by_alias=True))
+        content["example"] = json.loads(example)
     operation["requestBody"] = {"required": True, "content": {"application/json": content}}
     return operation
 
@@ -275,7 +277,8 @@ class _PortableSchema(GenerateJsonSchema):
 def _is_valid(default: Any, schema: Any) -> bool:
     """Whether a caller could send a field's default; pydantic does not validate defaults."""
     try:
-        SchemaValidator(schema).validate_json(json.dumps(default, allow_nan=False), strict=True)
+        text = json.dumps(default, allow_nan=False)
+        fresh_context().run(SchemaValidator(schema).validate_json, text, strict=True)
     except SchemaError:
         # The field refers to a definition outside of its schema
         return default is not None or schema["type"] == "nullable"

@@ -1,0 +1,75 @@
+"""The HTTP API and the commands run an app's validators in the app's own context."""
+
+from __future__ import annotations
+
+import io
+from contextvars import ContextVar
+from types import SimpleNamespace
+
+import pytest
+from pydantic import BaseModel, model_validator
+
+from raytx import App, DefiniteError, Saga
+from raytx.orchestrator.cli.query import _read_request
+from raytx.orchestrator.cli.submit import read_submissions
+from raytx.orchestrator.serve.openapi import openapi_document
+from raytx.orchestrator.values.json_documents import read_document
+from unit.serve import till
+from unit.serve.api import caller
+
+LEAKED = ContextVar("leaked", default=False)
+# The first is validated for its exact digits, the second to find the field that is wrong
+BODIES = ['{"amount": 1.234567890123456789, "count": "x"}', '{"amount": 1, "count": "x"}']
+
+
+class Leaky(BaseModel):
+    amount: float
+    count: int = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def leak(cls, data):
+        LEAKED.set(True)
+        return data
+
+
+SAGA = Saga(
+    name="pay", input=Leaky, steps=till.saga("pay", "pay").steps, example=lambda _: {"amount": 1}
+)
+APP = App(services=[till.Till()], sagas=[SAGA])
+
+
+@pytest.fixture(autouse=True)
+def _unset():
+    token = LEAKED.set(False)
+    yield
+    LEAKED.reset(token)
+
+
+@pytest.mark.parametrize("body", BODIES)
+async def test_a_request(body, monkeypatch):
+    monkeypatch.setattr(till, "APP", APP)
+    headers = {"Idempotency-Key": "k", "Content-Type": "application/json"}
+    answer = await caller(till.Client()).post(
+        "/v1/sagas/pay/transactions", content=body, headers=headers
+    )
+    assert (answer.json()["field"], LEAKED.get()) == ("count", False)
+
+
+@pytest.mark.parametrize("body", BODIES)
+def test_a_submitted_file(body):
+    with pytest.raises(DefiniteError, match="count"):
+        list(read_submissions(io.BytesIO(body.encode()), APP))
+    assert not LEAKED.get()
+
+
+def test_a_query():
+    request = read_document(b'{"amount": 1.234567890123456789}')
+    assert _read_request(SimpleNamespace(name="quote", request=Leaky), request).count == 1
+    assert not LEAKED.get()
+
+
+def test_the_example_in_the_openapi_document():
+    operation = openapi_document({"pay": SAGA})["paths"]["/v1/sagas/pay/transactions"]["post"]
+    assert operation["requestBody"]["content"]["application/json"]["example"]["amount"] == 1
+    assert not LEAKED.get()
