@@ -94,7 +94,7 @@ Address = Annotated[
     str | None,
     typer.Option(help="Ray cluster to start a deployment on, if none runs on the directory."),
 ]
-# For everything but connections: readers of the log, the deployment's sockets, webhooks
+# For everything but connections: readers of the log, and the deployment's sockets
 FILES_RESERVED = 256
 
 Certificate = Annotated[
@@ -306,6 +306,7 @@ def serve(
                 shutdown_s_max=API_SHUTDOWN_S_MAX,
                 before_shutdown=api.state.end_waits,
                 lifespan=True,
+                outgoing_max=api.state.webhook_sockets,
             )
 
 
@@ -414,6 +415,7 @@ def run_server(
     shutdown_s_max: int,
     before_shutdown: Callable[[], None] = lambda: None,
     lifespan: bool = False,
+    outgoing_max: int = 0,
 ) -> None:
     """Serve an ASGI application until SIGTERM or SIGINT; requests under way are finished then.
 
@@ -426,6 +428,7 @@ def run_server(
         shutdown_s_max: how long the requests under way may take at the end.
         before_shutdown: called on the event loop when the end begins.
         lifespan: whether the application has to be told of its start and end.
+        outgoing_max: the number of sockets that the application opens itself.
     """
     # Only the two commands need it
     import uvicorn  # noqa: PLC0415
@@ -435,7 +438,7 @@ def run_server(
             before_shutdown()
             await super().shutdown(sockets)
 
-    served_max, sockets_max = connection_limits(connections_max)
+    served_max, sockets_max = connection_limits(connections_max, outgoing_max)
     config = uvicorn.Config(
         app,
         http=_bounded_protocol(sockets_max),
@@ -455,18 +458,19 @@ def run_server(
     Server(config).run([listener])
 
 
-def connection_limits(wanted: int) -> tuple[int, int]:
+def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
     """Fit the connections into the open-file limit, which is raised first as far as is allowed.
 
     Returns:
         How many connections are served, and how many are accepted. Those in between get a 503.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = wanted + wanted // 4 + FILES_RESERVED
+    reserved = FILES_RESERVED + outgoing_max
+    needed = wanted + wanted // 4 + reserved
     if soft < needed:
         soft = min(needed, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    sockets_max = soft - min(FILES_RESERVED, soft // 2)
+    sockets_max = soft - min(reserved, soft // 2)
     served_max = min(wanted, sockets_max - sockets_max // 5)
     if served_max < wanted:
         typer.echo(

@@ -142,6 +142,7 @@ class HttpApi:
             lifespan=self._lifespan,
         )
         self.app.state.end_waits = self.end_waits
+        self.app.state.webhook_sockets = webhooks.sockets_max if webhooks else 0
 
     def end_waits(self) -> None:
         """Answer all requests that wait for an outcome, since the server is about to end."""

@@ -123,6 +123,12 @@ class Webhooks:
         self._left_over: list[str] = []
         self._waiting: dict[str, _Delivery] = {}
 
+    @property
+    def sockets_max(self) -> int:
+        """The number of connections that deliveries may have open at once."""
+        sagas = {saga.name for saga in self._client.deployment.app.sagas}
+        return SENDING_MAX * len(sagas if ALL_SAGAS in self._receivers else self._receivers)
+
     async def __aenter__(self) -> Self:
         lock = os.open(
             self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600

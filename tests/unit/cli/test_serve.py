@@ -38,7 +38,7 @@ def run(data, monkeypatch):  # noqa: F811
 
         def create_app(_, **options):
             served.update(options)
-            return SimpleNamespace(state=SimpleNamespace(end_waits=None))
+            return SimpleNamespace(state=SimpleNamespace(end_waits=None, webhook_sockets=0))
 
         monkeypatch.setattr(client_module, "connect", connect)
         monkeypatch.setattr(app_module, "create_app", create_app)

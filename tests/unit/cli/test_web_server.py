@@ -66,3 +66,12 @@ def test_connections_beyond_the_limit_get_a_503_and_then_are_closed():
         assert status(connect(30)) == b"204"
         assert status(connect(15)) == b"503"
         assert connect(15).recv(1) == b""
+
+
+def test_the_sockets_of_webhooks_are_reserved_too(monkeypatch):
+    raised = []
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1_024, 4_096))
+    monkeypatch.setattr(resource, "setrlimit", lambda _, new: raised.append(new))
+    assert connection_limits(1_000, 640) == (1_000, 1_250)
+    assert raised == [(1_250 + 256 + 640, 4_096)]
+    assert connection_limits(10_000, 640) == (2_560, 4_096 - 256 - 640)

@@ -409,3 +409,16 @@ async def test_connections_are_closed_at_the_end(log, receiver):
         await until(lambda: waiting_after(log, 1) == [])
     (transport,) = receiver.transports
     await until(transport.is_closing)
+
+
+@pytest.mark.parametrize(
+    ("names", "sagas"),
+    [([], 0), (["open_books"], 1), (["*", "open_books"], len({one.name for one in shop.sagas}))],
+)
+def test_the_app_counts_the_sockets_of_every_saga_with_a_url(client, names, sagas):
+    app = create_app(
+        client,
+        webhooks=dict.fromkeys(names, "http://127.0.0.1:1/"),
+        webhook_secret="whsec_" + "A" * 32,
+    )
+    assert app.state.webhook_sockets == sagas * module.SENDING_MAX
