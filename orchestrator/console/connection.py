@@ -17,9 +17,9 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.user_code import describe_failure
 
 if TYPE_CHECKING:
+    from raytx.orchestrator.console.charts import MetricsWindow
     from raytx.orchestrator.deploy.attachment import Deployment
     from raytx.orchestrator.storage.place import Place
-    from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
 SAMPLE_S = 1.0
 # How long a sample waits for the slowest actor
