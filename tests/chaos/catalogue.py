@@ -16,7 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -24,7 +24,7 @@ from rich.table import Table
 
 from raytx.orchestrator.testing.run_all import Plan, run_all
 from raytx.orchestrator.testing.simulation.failure_catalogue import REASONS_MAX, ROWS
-from raytx.orchestrator.testing.simulation.failure_marks import Marks, Occurrences
+from raytx.orchestrator.testing.simulation.failure_marks import Marks
 
 TESTS = Path(__file__).resolve().parents[1]
 SAGAS = ("actors.orders:place_order", "actors.orders:return_items", "simulation.trips:book_trip")
@@ -32,6 +32,54 @@ SAGAS = ("actors.orders:place_order", "actors.orders:return_items", "simulation.
 SHOWN_MAX = 2
 # Rows that the report of a chaos run counts, by its field.
 COUNTED = {"nodes_lost": "81", "zombie_shards": "12"}
+
+
+class Occurrences:
+    """The counts of all runs: by row, then by run."""
+
+    def __init__(self) -> None:
+        self.by_row: dict[str, dict[str, int]] = {row: {} for row in ROWS}
+
+    def add(self, by: str, counts: Mapping[str, int]) -> None:
+        """Add the counts of one run.
+
+        Raises:
+            KeyError: the catalogue has no such row.
+        """
+        for row, times in counts.items():
+            found = self.by_row[row]
+            found[by] = found.get(by, 0) + times
+
+    def read(self, path: Path) -> None:
+        """Add the counts in a file.
+
+        Raises:
+            ValueError: a line was not written by `Marks.to_file`.
+            KeyError: the catalogue has no such row.
+        """
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
+            try:
+                found = json.loads(line)
+                by, counts = (
+                    str(found["by"]),
+                    {str(row): int(times) for row, times in found["marks"].items()},
+                )
+            except (ValueError, TypeError, KeyError, AttributeError):
+                raise ValueError(f"{path}:{number} is no line of marks") from None
+            self.add(by, counts)
+
+    def missing(self, rows: Iterable[str] | None = None) -> list[str]:
+        """Return rows that never occurred, apart from those with a reason why they cannot.
+
+        Args:
+            rows: only these; None = all.
+        """
+        asked = set(ROWS if rows is None else rows)
+        return [
+            number
+            for number, row in ROWS.items()
+            if number in asked and not self.by_row[number] and not row.reason
+        ]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

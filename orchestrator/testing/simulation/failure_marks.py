@@ -7,7 +7,7 @@ runs and processes are collected in one file with a JSON line each.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from raytx.orchestrator.testing.simulation.failure_catalogue import ROWS
@@ -58,51 +58,3 @@ class Marks:
         line = json.dumps({"by": by, "marks": self.counts})
         with path.open("a", encoding="utf-8") as file:
             file.write(line + "\n")
-
-
-class Occurrences:
-    """The counts of all runs: by row, then by run."""
-
-    def __init__(self) -> None:
-        self.by_row: dict[str, dict[str, int]] = {row: {} for row in ROWS}
-
-    def add(self, by: str, counts: Mapping[str, int]) -> None:
-        """Add the counts of one run.
-
-        Raises:
-            KeyError: the catalogue has no such row.
-        """
-        for row, times in counts.items():
-            found = self.by_row[row]
-            found[by] = found.get(by, 0) + times
-
-    def read(self, path: Path) -> None:
-        """Add the counts in a file.
-
-        Raises:
-            ValueError: a line was not written by `Marks.to_file`.
-            KeyError: the catalogue has no such row.
-        """
-        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
-            try:
-                found = json.loads(line)
-                by, counts = (
-                    str(found["by"]),
-                    {str(row): int(times) for row, times in found["marks"].items()},
-                )
-            except (ValueError, TypeError, KeyError, AttributeError):
-                raise ValueError(f"{path}:{number} is no line of marks") from None
-            self.add(by, counts)
-
-    def missing(self, rows: Iterable[str] | None = None) -> list[str]:
-        """Return rows that never occurred, apart from those with a reason why they cannot.
-
-        Args:
-            rows: only these; None = all.
-        """
-        asked = set(ROWS if rows is None else rows)
-        return [
-            number
-            for number, row in ROWS.items()
-            if number in asked and not self.by_row[number] and not row.reason
-        ]
