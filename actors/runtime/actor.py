@@ -48,7 +48,7 @@ from raytx.orchestrator.core.settings import FaultSettings, Transport
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import service_actor
-from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
+from raytx.orchestrator.runtime.actor import Actor, Process
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
@@ -65,7 +65,6 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.tracing import ServiceSpans
     from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 
-OPEN_RETRY_S = 1.0
 REGISTER_S = 5.0
 REGISTER_RETRY_S_MIN = 0.05
 REGISTER_RETRY_S_MAX = 2.0
@@ -308,7 +307,7 @@ class ServiceActor(Actor):
         )
         thread = self._call_thread
         operations = self._process.load_operations(self._spec)
-        self._store = await self._open_store()
+        self._store = await self._open_with_retries(self._open_store)
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
             self._faults = FaultyService(
@@ -347,7 +346,9 @@ class ServiceActor(Actor):
             restarts=self._store.tables.restarts,
         )
         is_remote = self._store.tables.is_remote
-        self._spawn(self._confirm_regularly() if is_remote else self._register_regularly())
+        self._spawn(
+            self._confirm_regularly(self._confirm) if is_remote else self._register_regularly()
+        )
         self._spawn(self._attend_waiting())
 
     async def _open_quarantine(self) -> None:
@@ -368,22 +369,13 @@ class ServiceActor(Actor):
         self._spans = open_service_spans(path, self._spec.name, place_at(self._spec.data_dir).path)
         return operations if self._spans is None else self._spans.within(operations)
 
-    async def _open_store(self) -> Store:
-        """Open the database; try again as long as the disk is full or fails.
-
-        Meanwhile the actor does not serve, so nothing is lost.
-        """
+    async def _open_store(self) -> Store | None:
+        """Open the database; None while its disk is full or fails."""
         opening = partial(self._process.open_store, self._spec)
-        while True:
-            store, failure = await self._writer.result(partial(_try_open, opening))
-            if store is not None:
-                return store
-            if not self._detail:
-                log_event(
-                    "store_unavailable", level="ERROR", service=self._spec.name, message=failure
-                )
-            self._detail = f"the database cannot be opened for now: {failure}"
-            await asyncio.sleep(OPEN_RETRY_S)
+        store, failure = await self._writer.result(partial(_try_open, opening))
+        if store is None:
+            self._report_unavailable(failure, self._spec.name)
+        return store
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
         """Whether a sender's watermark counts: after a failover, a fenced one's may be too high."""
@@ -544,11 +536,6 @@ class ServiceActor(Actor):
                 registered = self._store.tables.sequence
                 await self._register()
 
-    async def _confirm_regularly(self) -> None:
-        while True:
-            await asyncio.sleep(CONFIRM_EVERY_S)
-            await self._confirm()
-
     async def _confirm(self) -> None:
         await self._writer.result(self._store.tables.confirm)
 
@@ -644,17 +631,11 @@ class ServiceActor(Actor):
         """
         if isinstance(error, DefiniteError):
             self._writer.call_on_loop(partial(self._refuse, error))
-            return
-        try:
-            log_event(
-                "fatal",
-                level="ERROR",
-                service=self._spec.name,
-                message=f"{type(error).__name__}: {error}",
-            )
-        finally:
-            # Also where the line cannot be written
-            self._process.end(error)
+        else:
+            self._exit(error)
+
+    def _log_failure(self, message: str, error: BaseException) -> None:  # noqa: ARG002 - see `Actor`
+        log_event("fatal", level="ERROR", service=self._spec.name, message=message)
 
     def _refuse(self, error: DefiniteError) -> None:
         self._state, self._detail = "refused", str(error)

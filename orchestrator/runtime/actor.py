@@ -6,7 +6,7 @@ import asyncio
 import gc
 import os
 import time
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import msgspec
 
@@ -29,6 +29,9 @@ GC_THRESHOLDS = (100_000, 50, 100)
 # Where the data is on a server, an actor checks so often that it is still the owner, also when it
 # has nothing to do: a successor or a failover may have come.
 CONFIRM_EVERY_S = 2.0
+OPEN_RETRY_S = 1.0
+
+T = TypeVar("T")
 
 
 class Process:
@@ -152,13 +155,41 @@ class Actor:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._failed(error)
 
+    async def _open_with_retries(self, open_store: Callable[[], Awaitable[T | None]]) -> T:
+        """Call `open_store` until it returns a store instead of None.
+
+        The actor does not serve meanwhile, so nothing is lost.
+        """
+        while (store := await open_store()) is None:  # noqa: ASYNC110 - no event reports room on a disk
+            await asyncio.sleep(OPEN_RETRY_S)
+        return store
+
+    def _report_unavailable(self, failure: str, service: str = "") -> None:
+        """Show in the status why the database cannot be opened; only the first time is logged."""
+        if not self._detail:
+            log_event("store_unavailable", level="ERROR", service=service, message=failure)
+        self._detail = f"the database cannot be opened for now: {failure}"
+
+    async def _confirm_regularly(self, confirm: Callable[[], Awaitable[object]]) -> None:
+        """Check ownership even when idle, since a successor or a failover may have ended it."""
+        while True:
+            await asyncio.sleep(CONFIRM_EVERY_S)
+            await confirm()
+
     def _failed(self, error: BaseException) -> None:
-        """End the process: memory may be wrong now, and its successor reads what is durable."""
+        """Handle an error of a task or of the writer."""
+        self._exit(error)
+
+    def _exit(self, error: BaseException) -> None:
+        """Exit the process: memory may be wrong now, and its successor reads what is durable."""
         try:
-            log_event("crashed", level="ERROR", message=f"{type(error).__name__}: {error}")
+            self._log_failure(f"{type(error).__name__}: {error}", error)
         finally:
             # Also where the line cannot be written
             self._process.end(error)
+
+    def _log_failure(self, message: str, error: BaseException) -> None:  # noqa: ARG002 - a shard logs its traceback
+        log_event("crashed", level="ERROR", message=message)
 
 
 def collect_garbage_rarely() -> None:

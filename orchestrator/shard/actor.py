@@ -268,7 +268,8 @@ class Shard(Actor):
         self._apply(self._core.take_partitions(epochs, taken.open, self._now_ms()))
         self._start_serving()
         if place.is_shared:
-            self._spawn(self._confirm_regularly())
+            self._spawn(self._confirm())
+            self._spawn(self._confirm_regularly(self._confirm))
 
     def _open_spans(self) -> ShardSpans | None:
         if self._settings.tracing is None:
@@ -450,11 +451,10 @@ class Shard(Actor):
             self._checking.add(partition)
             self._spawn(self._ask_owner(partition))
 
-    async def _confirm_regularly(self) -> None:
-        """End after a failover also when idle: transactions that had ended may be open again."""
-        while self._core.epochs:
+    async def _confirm(self) -> None:
+        """Exit after a failover even when idle: transactions that had ended may be open again."""
+        if self._core.epochs:
             await self._ask_owner(min(self._core.epochs), refused=False)
-            await asyncio.sleep(CONFIRM_EVERY_S)
 
     async def _watch_database(self) -> None:
         """Begin no transactions once the log has said twice in a row that it waits."""
@@ -524,19 +524,13 @@ class Shard(Actor):
             self._failed(error)
 
     def _failed(self, error: BaseException) -> None:
-        """End the process: memory may be wrong now, and its successor reads what is durable.
+        """Exit the process, except for errors of Ray calls and cancelled tasks."""
+        if not isinstance(error, RayError | asyncio.CancelledError):
+            self._exit(error)
 
-        Errors of Ray calls and cancelled tasks do not count.
-        """
-        if isinstance(error, RayError | asyncio.CancelledError):
-            return
-        log_event(
-            "crashed",
-            level="CRITICAL",
-            message=f"{type(error).__name__}: {error}",
-            traceback="".join(traceback.format_exception(error)),
-        )
-        os._exit(1)
+    def _log_failure(self, message: str, error: BaseException) -> None:
+        trace = "".join(traceback.format_exception(error))
+        log_event("crashed", level="CRITICAL", message=message, traceback=trace)
 
 
 def _retry_all_later(batch: ClientBatch, log_waits_for: str) -> list[OutcomeMessage]:

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
-from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor
+from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 PURGE_EVERY_S = 10.0
 # Transactions deleted at a time, some 20 ms: appends wait no longer than that.
 PURGE_LIMIT = 256
-FULL_RETRY_S = 1.0
 READERS = 2
 
 _APPEND = msgspec.msgpack.Decoder(AppendRequest)
@@ -326,7 +325,7 @@ class TransactionLog(Actor):
     async def _recover(self) -> None:
         try:
             configure_logging("log", self._place.path, self._settings.log_level)
-            self._store = await self._open()
+            self._store = await self._open_with_retries(self._open)
             self._writer = LogWriter(self._store, self._failed)
         except DefiniteError as error:
             self._state, self._detail = "refused", error.message
@@ -344,45 +343,36 @@ class TransactionLog(Actor):
             )
             self._purging = self._spawn(self._purge())
             if self._store.tables.is_remote:
-                self._spawn(self._confirm_regularly())
+                self._spawn(self._confirm_regularly(self._confirm))
                 self._spawn(self._read_losses())
             self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
             self._watchdog.start()
 
-    async def _open(self) -> LogStore:
-        """Open the log; it is tried again while its disk is full or its server does not answer."""
-        while True:
-            try:
-                tables = await asyncio.to_thread(self._place.open_log, self._run)
-                return await asyncio.to_thread(
-                    LogStore, tables, self._run, self._settings.retention_ms
-                )
-            except StoreFullError as error:
-                if not self._detail:
-                    log_event(
-                        "disk_full", level="ERROR", code=ErrorCode.NOT_READY, message=str(error)
-                    )
-                self._detail = "the disk is full: make room"
-            except StoreUnavailableError as error:
-                if not self._detail:
-                    log_event("store_unavailable", level="ERROR", message=str(error))
-                self._detail = f"the database cannot be opened for now: {error}"
-                self._unavailable = "the database, which cannot be opened"
-            await asyncio.sleep(FULL_RETRY_S)
+    async def _open(self) -> LogStore | None:
+        """Open the log; None while its disk is full or its server does not answer."""
+        try:
+            tables = await asyncio.to_thread(self._place.open_log, self._run)
+            return await asyncio.to_thread(LogStore, tables, self._run, self._settings.retention_ms)
+        except StoreFullError as error:
+            if not self._detail:
+                log_event("disk_full", level="ERROR", code=ErrorCode.NOT_READY, message=str(error))
+            self._detail = "the disk is full: make room"
+        except StoreUnavailableError as error:
+            self._report_unavailable(str(error))
+            self._unavailable = "the database, which cannot be opened"
+        return None
 
     def _progress(self) -> int | None:
         """For the watchdog; nothing while the server is away: a successor would wait too."""
         return None if self._store.tables.waiting_for else self._writer.jobs.progress()
 
-    async def _confirm_regularly(self) -> None:
-        while True:
-            await asyncio.sleep(CONFIRM_EVERY_S)
-            await self._writer.call(lambda store: store.tables.confirm())
+    async def _confirm(self) -> None:
+        await self._writer.call(lambda store: store.tables.confirm())
 
     async def _read_losses(self) -> None:
         """Once is enough: a loss ends this process."""
         self._losses = await call_until_answered(
-            lambda: asyncio.to_thread(self._place.losses), FULL_RETRY_S
+            lambda: asyncio.to_thread(self._place.losses), OPEN_RETRY_S
         )
 
     async def _read(self, query: Callable[[LogReader], Any]) -> bytes:

@@ -296,7 +296,7 @@ SHELL: Final = (
         "a failed commit does not end the process",
         "a service goes on after a commit whose outcome is unknown",
         "57",
-        (Edit(f"{_ACTOR}._failed", "self._process.end(error)", "return"),),
+        (Edit(f"{_ACTOR}._failed", "self._exit(error)", "return"),),
     ),
     Bug(
         "a restarted service does not ask",

@@ -280,7 +280,7 @@ async def test_a_failing_disk_is_waited_for(rig_of, monkeypatch):
             raise failures.pop()
         return SqliteServiceTables(*args, **more)
 
-    monkeypatch.setattr(host_module, "OPEN_RETRY_S", 0.01)
+    monkeypatch.setattr("raytx.orchestrator.runtime.actor.OPEN_RETRY_S", 0.01)
     monkeypatch.setattr(data_directory, "SqliteServiceTables", opening)
     assert (await rig_of().one(message(P))).status is Status.YES
     assert not failures
