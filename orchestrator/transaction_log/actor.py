@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from contextlib import closing
+from typing import Any
 
 import msgspec
 
@@ -27,12 +28,8 @@ from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableEr
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.metrics import log_metrics
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 PURGE_EVERY_S = 10.0
 # Transactions deleted at a time, some 20 ms: appends wait no longer than that.
@@ -43,7 +40,6 @@ _APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 _LOAD = msgspec.msgpack.Decoder(LoadRequest)
 _ACT = msgspec.msgpack.Decoder(Act)
-_QUERY = msgspec.msgpack.Decoder(TransactionQuery)
 
 
 class LogSpec(msgspec.Struct, frozen=True):
@@ -244,21 +240,6 @@ class TransactionLog(Actor):
         """Why the log waits for its database, as text; answered in every state."""
         return self._waiting_for().encode()
 
-    async def find(self, payload: bytes) -> bytes:
-        """Find the newest transactions that match a query.
-
-        Args:
-            payload: msgpack of `TransactionQuery`.
-
-        Returns:
-            Msgpack of a list of `TransactionSummary`.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field.
-        """
-        query = _QUERY.decode(payload)
-        return await self._read(lambda reader: reader.find(query))
-
     async def load(self, payload: bytes) -> bytes:
         """Transactions by key or id.
 
@@ -269,26 +250,8 @@ class TransactionLog(Actor):
             Msgpack of a list of `StoredTransaction`.
         """
         request = _LOAD.decode(payload)
-        return await self._read(lambda reader: reader.load(request.keys, request.transactions))
-
-    async def history(self, transaction: str) -> bytes:
-        """All records of a transaction, msgpack of a list of `StoredRecord`."""
-        return await self._read(lambda reader: reader.history(transaction))
-
-    async def describe(self) -> bytes:
-        """The log itself, msgpack of {uuid, epoch, records, open, watermark_ms, shards}."""
         await self._serving()
-        store = self._store
-        return msgspec.msgpack.encode(
-            {
-                "uuid": store.tables.uuid,
-                "epoch": store.tables.epoch,
-                "records": store.last_record,
-                "open": store.open_count,
-                "watermark_ms": store.watermark_ms,
-                "shards": self._settings.shards,
-            }
-        )
+        return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)
 
     async def status(self) -> bytes:
         """What `raytx status` shows, msgpack of {role, name, pid, ...}; answered in every state."""
@@ -375,18 +338,9 @@ class TransactionLog(Actor):
             lambda: asyncio.to_thread(self._place.losses), OPEN_RETRY_S
         )
 
-    async def _read(self, query: Callable[[LogReader], Any]) -> bytes:
-        await self._serving()
-        return await asyncio.get_running_loop().run_in_executor(
-            self._readers, self._read_snapshot, query
-        )
-
-    def _read_snapshot(self, query: Callable[[LogReader], Any]) -> bytes:
-        reader = LogReader(self._place.read_log())
-        try:
-            return msgspec.msgpack.encode(query(reader))
-        finally:
-            reader.close()
+    def _load(self, request: LoadRequest) -> bytes:
+        with closing(LogReader(self._place.read_log())) as reader:
+            return msgspec.msgpack.encode(reader.load(request.keys, request.transactions))
 
     async def _purge(self) -> None:
         while True:

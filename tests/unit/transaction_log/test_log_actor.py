@@ -28,7 +28,6 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log import actor as actor_module
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
-from raytx.orchestrator.transaction_log.reader import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.store import LogStore
 
 if TYPE_CHECKING:
@@ -93,14 +92,6 @@ async def test_what_is_stored_is_read(log: TransactionLog) -> None:
         encode(LoadRequest([], [TXN]))
     )
     assert msgspec.msgpack.decode(await log.load(encode(LoadRequest(["other"], ["f" * 32])))) == []
-    found = msgspec.msgpack.decode(
-        await log.find(msgspec.msgpack.encode(TransactionQuery(state="open"))),
-        type=list[TransactionSummary],
-    )
-    assert [summary.transaction for summary in found] == [TXN]
-    assert len(msgspec.msgpack.decode(await log.history(TXN))) == 1
-    described = msgspec.msgpack.decode(await log.describe())
-    assert (described["records"], described["open"]) == (1, 1)
 
 
 async def test_appends_wait_for_one_step_of_a_purge_only(
