@@ -1,5 +1,7 @@
 """The client's own thread: an event loop that sends requests to the shards and settles handles."""
 
+# ruff: noqa: SLF001 - `_ShardChannel` is a part of the connection
+
 from __future__ import annotations
 
 import asyncio
@@ -7,9 +9,8 @@ import itertools
 import threading
 import time
 import uuid
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
 from contextlib import suppress
-from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -41,7 +42,7 @@ from raytx.orchestrator.errors import (
     RaytxError,
     RefusedForNowError,
 )
-from raytx.orchestrator.rpc.batching import BatchingClient, Port
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel, Port
 from raytx.orchestrator.rpc.connection import SocketTransport
 from raytx.orchestrator.rpc.transport import service_actor, shard_actor
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -367,18 +368,7 @@ class Connection:
         return released
 
     def _make_client(self, shard: int) -> BatchingClient[Request, OutcomeMessage]:
-        return BatchingClient(
-            self._port(shard),
-            encode=self._encode,
-            decode=partial(self._decode, shard),
-            deliver=partial(self._deliver, shard),
-            key=_NUMBER,
-            settles=lambda outcome, _: outcome.status is not _RETRY,
-            key_of_result=_NUMBER,
-            repeated=self._in_doubt.update,
-            gather_s_max=GATHER_S_MAX,
-            size=lambda request: len(request.input) if isinstance(request, SubmitRequest) else 0,
-        )
+        return BatchingClient(self._port(shard), _ShardChannel(self, shard))
 
     def _flush(self) -> None:
         with self._lock:
@@ -434,29 +424,6 @@ class Connection:
         by_id = not isinstance(request, SubmitRequest) and request.transaction
         partition = partition_of(request.transaction) if by_id else partition_of_key(request.key)  # type: ignore[union-attr]
         return partition % self._shards
-
-    def _encode(self, requests: list[Request]) -> bytes:
-        submits = [r for r in requests if isinstance(r, SubmitRequest)]
-        # The usual case
-        if len(submits) == len(requests):
-            return encode(ClientBatch(SCHEMA_VERSION, self._name, submits))
-        return encode(
-            ClientBatch(
-                SCHEMA_VERSION,
-                self._name,
-                submits,
-                [r for r in requests if isinstance(r, CancelRequest)],
-                [r for r in requests if isinstance(r, LookupRequest)],
-                [r for r in requests if isinstance(r, ActRequest)],
-            )
-        )
-
-    def _decode(self, shard: int, answer: bytes) -> tuple[str, list[OutcomeMessage]]:
-        batch = _OUTCOMES.decode(answer)
-        # Known here before any submit was refused
-        for saga, full_ms in batch.full_ms.items():
-            self._full_until_s[shard, saga] = time.monotonic() + full_ms / 1000
-        return batch.conversation, batch.outcomes
 
     def _deliver(self, shard: int, outcomes: list[OutcomeMessage]) -> None:
         again: list[int] = []
@@ -547,3 +514,49 @@ class Connection:
     def _ask_again(self, numbers: list[int]) -> None:
         for caller in self._clients:
             caller.resend(numbers)
+
+
+class _ShardChannel(Channel[Request, OutcomeMessage]):
+    """A connection's requests to one shard, and their outcomes."""
+
+    gather_s_max = GATHER_S_MAX
+    key = _NUMBER
+
+    def __init__(self, connection: Connection, shard: int) -> None:
+        self._connection, self._shard = connection, shard
+
+    def encode(self, operations: list[Request]) -> bytes:
+        name = self._connection._name
+        submits = [r for r in operations if isinstance(r, SubmitRequest)]
+        # The usual case
+        if len(submits) == len(operations):
+            return encode(ClientBatch(SCHEMA_VERSION, name, submits))
+        return encode(
+            ClientBatch(
+                SCHEMA_VERSION,
+                name,
+                submits,
+                [r for r in operations if isinstance(r, CancelRequest)],
+                [r for r in operations if isinstance(r, LookupRequest)],
+                [r for r in operations if isinstance(r, ActRequest)],
+            )
+        )
+
+    def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage]]:
+        batch = _OUTCOMES.decode(answer)
+        # Known here before any submit was refused
+        for saga, full_ms in batch.full_ms.items():
+            self._connection._full_until_s[self._shard, saga] = time.monotonic() + full_ms / 1000
+        return batch.conversation, batch.outcomes
+
+    def deliver(self, results: list[OutcomeMessage]) -> None:
+        self._connection._deliver(self._shard, results)
+
+    def settles(self, result: OutcomeMessage, _operation: Request) -> bool:
+        return result.status is not _RETRY
+
+    def size(self, operation: Request) -> int:
+        return len(operation.input) if isinstance(operation, SubmitRequest) else 0
+
+    def repeated(self, keys: Iterable[Hashable]) -> None:
+        self._connection._in_doubt.update(keys)

@@ -1,10 +1,11 @@
 """Sends the queries of a client to its deployment's services, many in one call."""
 
+# ruff: noqa: SLF001 - `_QueryChannel` is a part of the sender
+
 from __future__ import annotations
 
 import itertools
 import threading
-from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -26,7 +27,7 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RaytxError,
 )
-from raytx.orchestrator.rpc.batching import BatchingClient, Port
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel, Port
 
 if TYPE_CHECKING:
     import asyncio
@@ -135,17 +136,7 @@ class QuerySender:
             self._clients[service].send(queries)
 
     def _make_client(self, service: str) -> BatchingClient[QueryRequest, QueryReply]:
-        return BatchingClient(
-            self._port(service),
-            encode=lambda queries: encode(QueryBatch(SCHEMA_VERSION, queries)),
-            decode=lambda answer: ("", _REPLIES.decode(answer).replies),
-            deliver=partial(self._deliver, service),
-            key=_NUMBER,
-            settles=lambda reply, _: reply.code != ErrorCode.NOT_READY,
-            key_of_result=_NUMBER,
-            lost=partial(self._note_problem, service),
-            size=lambda query: len(query.request),
-        )
+        return BatchingClient(self._port(service), _QueryChannel(self, service))
 
     def _deliver(self, service: str, replies: list[QueryReply]) -> None:
         again: list[int] = []
@@ -164,9 +155,6 @@ class QuerySender:
         else:
             self._problems.pop(service, None)
 
-    def _note_problem(self, service: str, error: IndefiniteError) -> None:
-        self._problems[service] = error.message
-
     def _give_up(self, number: int) -> None:
         self._timers.pop(number, None)
         waiting = self._waiting.pop(number, None)
@@ -178,6 +166,33 @@ class QuerySender:
         waiting.handle.settle(
             None, IndefiniteError(ErrorCode.UNREACHABLE, f"{text}{problem and f': {problem}'}")
         )
+
+
+class _QueryChannel(Channel[QueryRequest, QueryReply]):
+    """A sender's queries to one service, and their replies."""
+
+    key = _NUMBER
+
+    def __init__(self, sender: QuerySender, service: str) -> None:
+        self._sender, self._service = sender, service
+
+    def encode(self, operations: list[QueryRequest]) -> bytes:
+        return encode(QueryBatch(SCHEMA_VERSION, operations))
+
+    def decode(self, answer: bytes) -> tuple[str, list[QueryReply]]:
+        return "", _REPLIES.decode(answer).replies
+
+    def deliver(self, results: list[QueryReply]) -> None:
+        self._sender._deliver(self._service, results)
+
+    def settles(self, result: QueryReply, _operation: QueryRequest) -> bool:
+        return result.code != ErrorCode.NOT_READY
+
+    def size(self, operation: QueryRequest) -> int:
+        return len(operation.request)
+
+    def lost(self, error: IndefiniteError) -> None:
+        self._sender._problems[self._service] = error.message
 
 
 def _from_reply(reply: QueryReply) -> tuple[bytes | None, RaytxError | None]:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import uuid
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import Generic, Protocol, TypeVar
@@ -56,51 +57,54 @@ class Port(Protocol):
         """
 
 
+class Channel(ABC, Generic[Op, Result]):
+    """The messages that a `BatchingClient` exchanges with its server, and their receiver."""
+
+    # The longest time that operations gather behind a call that carries others
+    gather_s_max = GATHER_S_MAX
+    # The identity of an operation, and of its results. A newer operation replaces an older one with
+    # the same key. It is an `attrgetter`, since a method call for every message is slower.
+    key: Callable[[Op | Result], Hashable]
+
+    @abstractmethod
+    def encode(self, operations: list[Op]) -> bytes:
+        """Make one call's payload; without operations, the call only collects results."""
+
+    @abstractmethod
+    def decode(self, answer: bytes) -> tuple[str, list[Result]]:
+        """Return the session that an answer belongs to ("" for none) and its results."""
+
+    @abstractmethod
+    def deliver(self, results: list[Result]) -> None:
+        """Receive the results of a call, in the order of arrival."""
+
+    @abstractmethod
+    def settles(self, result: Result, operation: Op, /) -> bool:
+        """Return whether a result ends the operation that is outstanding under its key."""
+
+    @abstractmethod
+    def size(self, operation: Op) -> int:
+        """Return about how many bytes an operation adds to a call."""
+
+    def finishes(self, _operation: Op, /) -> bool:
+        """Return whether an operation ends work that nobody waits for any more.
+
+        It may leave a little later with others, but goes first when not all fit into one call.
+        """
+        return False
+
+    def lost(self, error: IndefiniteError) -> None:  # noqa: B027 - optional
+        """Learn that the server does not answer; called once per outage."""
+
+    def repeated(self, keys: Iterable[Hashable]) -> None:  # noqa: B027 - optional
+        """Learn of operations that are sent again unanswered: the server may run both copies."""
+
+
 class BatchingClient(Generic[Op, Result]):
-    """Sends operations to one server, on one event loop.
+    """Sends operations to one server, on one event loop."""
 
-    Args:
-        port: the server.
-        encode: makes one call's payload of operations; without any, the call only collects results.
-        decode: returns the session that an answer belongs to ("" for none) and its results.
-        deliver: receives the results of every call, in the order of arrival.
-        key: identity of an operation; a newer operation replaces an older one with the same key.
-        settles: whether a result ends the operation that is outstanding under its key.
-        key_of_result: the key that a result belongs to.
-        lost: called once per outage when the server does not answer.
-        repeated: receives the keys of operations that leave again although an earlier copy has no
-            answer, so that the server may execute both.
-        gather_s_max: longest time that operations gather behind a call that carries others,
-            seconds.
-        deferrable: whether nobody waits for an operation, so that it may leave a little later with
-            others.
-        goes_first: whether an operation leaves before others where not all fit into one call: those
-            that end work go before those that begin some.
-        size: about how many bytes an operation adds to a call.
-    """
-
-    def __init__(
-        self,
-        port: Port,
-        *,
-        encode: Callable[[list[Op]], bytes],
-        decode: Callable[[bytes], tuple[str, list[Result]]],
-        deliver: Callable[[list[Result]], None],
-        key: Callable[[Op], Hashable],
-        settles: Callable[[Result, Op], bool],
-        key_of_result: Callable[[Result], Hashable],
-        lost: Callable[[IndefiniteError], None] | None = None,
-        repeated: Callable[[Iterable[Hashable]], None] = lambda _: None,
-        gather_s_max: float = GATHER_S_MAX,
-        deferrable: Callable[[Op], bool] = lambda _: False,
-        goes_first: Callable[[Op], bool] = lambda _: False,
-        size: Callable[[Op], int] = lambda _: 0,
-    ) -> None:
-        self._port, self._encode, self._decode, self._deliver = port, encode, decode, deliver
-        self._key = key
-        self._settles = settles
-        self._key_of_result = key_of_result
-        self._lost, self._repeated = lost, repeated
+    def __init__(self, port: Port, channel: Channel[Op, Result]) -> None:
+        self._port, self._channel = port, channel
         self._outstanding: dict[Hashable, Op] = {}
         self._unsent: dict[Hashable, Op] = {}
         self._calls: set[asyncio.Task[None]] = set()
@@ -109,8 +113,6 @@ class BatchingClient(Generic[Op, Result]):
         self._carrying: dict[int, list[Op]] = {}
         # Moving average of how long such a call takes
         self._round_s = GATHER_S_MIN
-        self._gather_s_max = gather_s_max
-        self._deferrable, self._goes_first, self._size = deferrable, goes_first, size
         # Whether somebody waits for an operation that is not sent yet
         self._urgent = False
         self._deferral: asyncio.TimerHandle | None = None
@@ -130,11 +132,11 @@ class BatchingClient(Generic[Op, Result]):
 
     def send(self, operations: Iterable[Op]) -> None:
         """Queue operations; they leave at once unless others are on their way."""
-        key_of, outstanding, unsent = self._key, self._outstanding, self._unsent
+        key_of, outstanding, unsent = self._channel.key, self._outstanding, self._unsent
         for operation in operations:
             key = key_of(operation)
             outstanding[key] = unsent[key] = operation
-            if not self._urgent and not self._deferrable(operation):
+            if not self._urgent and not self._channel.finishes(operation):
                 self._urgent = True
         self._pump()
 
@@ -169,7 +171,7 @@ class BatchingClient(Generic[Op, Result]):
                 )
                 break
             if self._carrying and len(self._unsent) < BATCH_MAX:
-                delay_s = min(max(2 * self._round_s, GATHER_S_MIN), self._gather_s_max)
+                delay_s = min(max(2 * self._round_s, GATHER_S_MIN), self._channel.gather_s_max)
                 self._gathered = self._gathered or asyncio.get_running_loop().call_later(
                     delay_s, self._send_beside
                 )
@@ -196,9 +198,8 @@ class BatchingClient(Generic[Op, Result]):
 
     def _take(self) -> list[Op]:
         batch = list(self._unsent.values())
-        if len(batch) <= BATCH_MAX and count_that_fits(batch, self._size, BATCH_BYTES_MAX) == len(
-            batch
-        ):
+        size = self._channel.size
+        if len(batch) <= BATCH_MAX and count_that_fits(batch, size, BATCH_BYTES_MAX) == len(batch):
             self._unsent.clear()
             self._urgent = False
             if self._deferral is not None:
@@ -206,11 +207,11 @@ class BatchingClient(Generic[Op, Result]):
                 self._deferral = None
             return batch
         # The sort is stable: otherwise the order stays
-        batch.sort(key=lambda operation: not self._goes_first(operation))
+        batch.sort(key=lambda operation: not self._channel.finishes(operation))
         batch = batch[:BATCH_MAX]
-        batch = batch[: count_that_fits(batch, self._size, BATCH_BYTES_MAX)]
+        batch = batch[: count_that_fits(batch, size, BATCH_BYTES_MAX)]
         for operation in batch:
-            del self._unsent[self._key(operation)]
+            del self._unsent[self._channel.key(operation)]
         return batch
 
     def _start(self, batch: list[Op]) -> None:
@@ -232,7 +233,7 @@ class BatchingClient(Generic[Op, Result]):
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            answer = await self._port.call(self._encode(batch))
+            answer = await self._port.call(self._channel.encode(batch))
         except IndefiniteError as error:
             await self._reconnect(error)
             return
@@ -249,8 +250,8 @@ class BatchingClient(Generic[Op, Result]):
             self._gathered = None
 
     def _settle(self, answer: bytes, batch: list[Op]) -> None:
-        session_id, results = self._decode(answer)
-        key_of, settles, outstanding = self._key_of_result, self._settles, self._outstanding
+        session_id, results = self._channel.decode(answer)
+        key_of, settles, outstanding = self._channel.key, self._channel.settles, self._outstanding
         for result in results:
             key = key_of(result)
             operation = outstanding.get(key)
@@ -264,7 +265,7 @@ class BatchingClient(Generic[Op, Result]):
                 self._send_again(but=itertools.chain(batch, *self._carrying.values()))
             self._session_id = session_id
         if results:
-            self._deliver(results)
+            self._channel.deliver(results)
 
     def _send_again(self, but: Iterable[Op] = ()) -> None:
         """Queue the outstanding operations again, in their first order."""
@@ -275,7 +276,7 @@ class BatchingClient(Generic[Op, Result]):
             if key in unsent or id(operation) not in spared
         }
         self._urgent = True
-        self._repeated(self._unsent.keys() - unsent.keys())
+        self._channel.repeated(self._unsent.keys() - unsent.keys())
 
     async def _reconnect(self, error: IndefiniteError) -> None:
         """Probe until the server answers, then send everything outstanding again.
@@ -286,15 +287,14 @@ class BatchingClient(Generic[Op, Result]):
         if self._broken:
             return
         self._broken, self._session_id = True, ""
-        if self._lost is not None:
-            self._lost(error)
+        self._channel.lost(error)
         delay = RECONNECT_S_MIN
         while True:
             await asyncio.sleep(delay)
             delay = min(delay * 2, RECONNECT_S_MAX)
             first = list(itertools.islice(self._outstanding.values(), 1))
-            self._repeated(map(self._key, first))
-            probe = asyncio.ensure_future(self._port.call(self._encode(first)))
+            self._channel.repeated(map(self._channel.key, first))
+            probe = asyncio.ensure_future(self._port.call(self._channel.encode(first)))
             try:
                 await asyncio.wait([probe], timeout=PROBE_S)
             except asyncio.CancelledError:

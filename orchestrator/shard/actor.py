@@ -3,6 +3,8 @@
 All rules are in `raytx.orchestrator.core`. This file moves bytes, waits for the log and keeps time.
 """
 
+# ruff: noqa: SLF001 - `ServiceChannel` is a part of the shard
+
 from __future__ import annotations
 
 import asyncio
@@ -44,7 +46,7 @@ from raytx.orchestrator.core.records import (
     encode,
 )
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer
+from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 from raytx.orchestrator.rpc.ray_calls import port_maker
 from raytx.orchestrator.rpc.transport import (
     RemoteLog,
@@ -61,9 +63,6 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import configure_logging, debug_enabled, log_event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raytx.orchestrator.rpc.batching import Port
     from raytx.orchestrator.shard.tracing import ShardSpans
 
 # While submits are refused, the shard asks so often whether the database is back
@@ -73,10 +72,9 @@ _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound once, since it is compared for every outcome
 _REJECTED = OutcomeStatus.REJECTED
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
-# The key of a command and of its reply
-_KEY = attrgetter("transaction", "step")
 # Bound once, since they are compared for every command
 _PREPARE, _WORKING = Kind.PREPARE, Status.WORKING
+_FINAL = (Status.YES, Status.NO, Status.ACK, Status.VIOLATION)
 
 
 class ShardSpec(msgspec.Struct, frozen=True):
@@ -228,7 +226,8 @@ class Shard(Actor):
             flow_control=self._settings.flow_control(),
         )
         for service in app.services:
-            self._services[service.name] = self._connect_service(service.name)
+            port = self._make_port(service_actor(service.name), "exchange")
+            self._services[service.name] = BatchingClient(port, ServiceChannel(self, service.name))
         if place.is_shared:
             self._spawn(self._watch_database())
         partitions = list(range(self._spec.index, PARTITIONS, self._spec.shards))
@@ -280,20 +279,6 @@ class Shard(Actor):
             self._settings.tracing, self._name, place_at(self._spec.data_dir).path
         )
 
-    def _connect_service(self, service: str) -> BatchingClient[Command, Reply]:
-        # A closure and not a method, since Ray wraps every method of an actor, which costs time
-        def received(replies: list[Reply]) -> None:
-            if self._spans is not None:
-                self._spans.received(replies)
-            self._apply(self._core.receive(replies, self._now_ms()))
-
-        return make_service_client(
-            self._make_port(service_actor(service), "exchange"),
-            encode=self._encode_commands,
-            deliver=received,
-            lost=lambda error: self._lost(service, error),
-        )
-
     def _handle(self, batch: ClientBatch) -> None:
         now_ms = self._now_ms()
         if batch.submits:
@@ -314,24 +299,6 @@ class Shard(Actor):
         if self._state != "serving":
             return self._meter.figures(None, None, {}, self._restarts)
         return self._meter.figures(self._core, self._appender, self._services, self._restarts)
-
-    def _lost(self, service: str, error: IndefiniteError) -> None:
-        self._meter.lost(service)
-        log_event(
-            "service_lost", level="WARNING", service=service, code=error.code, message=error.message
-        )
-
-    def _encode_commands(self, commands: list[Command]) -> bytes:
-        return encode(
-            CommandBatch(
-                SCHEMA_VERSION,
-                self._name,
-                self._incarnation,
-                commands,
-                self._core.watermark_ms,
-                self._exempt,
-            )
-        )
 
     def _apply(self, effects: Effects) -> None:
         if self._spans is not None:
@@ -533,6 +500,70 @@ class Shard(Actor):
         log_event("crashed", level="CRITICAL", message=message, traceback=trace)
 
 
+class ServiceChannel(Channel[Command, Reply]):
+    """A shard's commands to one service, and the replies.
+
+    These are not methods of the shard, since Ray wraps every method of an actor, which costs time.
+    """
+
+    key = attrgetter("transaction", "step")
+
+    def __init__(self, shard: Shard, service: str) -> None:
+        self._shard, self._service = shard, service
+
+    def encode(self, operations: list[Command]) -> bytes:
+        shard = self._shard
+        return encode(
+            CommandBatch(
+                SCHEMA_VERSION,
+                shard._name,
+                shard._incarnation,
+                operations,
+                shard._core.watermark_ms,
+                shard._exempt,
+            )
+        )
+
+    def decode(self, answer: bytes) -> tuple[str, list[Reply]]:
+        batch = _REPLIES.decode(answer)
+        return batch.conversation, batch.replies
+
+    def deliver(self, results: list[Reply]) -> None:
+        shard = self._shard
+        if shard._spans is not None:
+            shard._spans.received(results)
+        shard._apply(shard._core.receive(results, shard._now_ms()))
+
+    @staticmethod
+    def settles(result: Reply, operation: Command) -> bool:
+        """Return whether a reply ends a command.
+
+        A vote or an acknowledgement ends every attempt, a transient answer only its own. A command
+        that the service is working on stays outstanding: if the service dies, it is sent again with
+        the next connection.
+        """
+        if result.kind is not operation.kind or result.status is _WORKING:
+            return False
+        return result.attempt >= operation.attempt or result.status in _FINAL
+
+    def size(self, operation: Command) -> int:
+        return len(operation.request)
+
+    def finishes(self, operation: Command, /) -> bool:
+        # After the decision nobody waits: the client has the outcome already
+        return operation.kind is not _PREPARE
+
+    def lost(self, error: IndefiniteError) -> None:
+        self._shard._meter.lost(self._service)
+        log_event(
+            "service_lost",
+            level="WARNING",
+            service=self._service,
+            code=error.code,
+            message=error.message,
+        )
+
+
 def _retry_all_later(batch: ClientBatch, log_waits_for: str) -> list[OutcomeMessage]:
     submits = [r.number for r in batch.submits]
     numbers = [r.number for r in batch.cancels] + [r.number for r in batch.lookups]
@@ -552,53 +583,3 @@ def _result_bytes(outcome: OutcomeMessage) -> int:
     for step in outcome.results:
         length += len(step.result)
     return length
-
-
-def make_service_client(
-    port: Port,
-    *,
-    encode: Callable[[list[Command]], bytes],
-    deliver: Callable[[list[Reply]], None],
-    lost: Callable[[IndefiniteError], None],
-) -> BatchingClient[Command, Reply]:
-    """Make the client that sends commands to one service and receives its replies."""
-    return BatchingClient(
-        port,
-        encode=encode,
-        decode=_decode,
-        deliver=deliver,
-        key=_KEY,
-        settles=settles,
-        # After the decision nobody waits: the client has the outcome already
-        deferrable=_finishes,
-        goes_first=_finishes,
-        size=lambda command: len(command.request),
-        key_of_result=_KEY,
-        lost=lost,
-    )
-
-
-def _finishes(command: Command) -> bool:
-    return command.kind is not _PREPARE
-
-
-def settles(reply: Reply, command: Command) -> bool:
-    """Return whether a reply ends a command.
-
-    A vote or an acknowledgement does so whatever its attempt, a transient answer only that attempt.
-    A command that the service is working on stays outstanding: if the service dies, it is sent
-    again with the next connection.
-    """
-    if reply.kind is not command.kind or reply.status is _WORKING:
-        return False
-    return reply.attempt >= command.attempt or reply.status in (
-        Status.YES,
-        Status.NO,
-        Status.ACK,
-        Status.VIOLATION,
-    )
-
-
-def _decode(answer: bytes) -> tuple[str, list[Reply]]:
-    batch = _REPLIES.decode(answer)
-    return batch.conversation, batch.replies

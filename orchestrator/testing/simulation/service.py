@@ -33,7 +33,7 @@ from raytx.orchestrator.core.settings import LogLevel, make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
-from raytx.orchestrator.shard.actor import settles
+from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
@@ -202,7 +202,7 @@ class SimulatedService(SimulatedProcess):
         before = sender.unanswered.get((*key, reply.kind))
         if before is None:
             return False
-        if settles(reply, before.command):
+        if ServiceChannel.settles(reply, before.command):
             del sender.unanswered[*key, reply.kind]
         else:
             sender.unanswered[*key, reply.kind] = before._replace(since_ms=_REPORTED)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from operator import attrgetter
 from typing import NamedTuple
 
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc import batching
-from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer
+from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 
 
 class Op(NamedTuple):
@@ -36,25 +37,38 @@ class Port:
         return repr((responder.session_id("peer"), [tuple(r) for r in results])).encode()
 
 
-def decoded(answer: bytes) -> tuple[str, list[Op]]:
-    conversation, results = eval(answer.decode())
-    return conversation, [Op(*pair) for pair in results]
+class OpChannel(Channel[Op, Op]):
+    key = attrgetter("key")
+
+    def __init__(self, delivered: list[Op], lost: list[IndefiniteError]) -> None:
+        self._delivered, self._lost = delivered, lost
+
+    def encode(self, operations: list[Op]) -> bytes:
+        return repr([tuple(one) for one in operations]).encode()
+
+    def decode(self, answer: bytes) -> tuple[str, list[Op]]:
+        conversation, results = eval(answer.decode())
+        return conversation, [Op(*pair) for pair in results]
+
+    def deliver(self, results: list[Op]) -> None:
+        self._delivered.extend(results)
+
+    def settles(self, result: Op, operation: Op) -> bool:
+        return result.attempt >= operation.attempt
+
+    def size(self, _operation: Op) -> int:
+        return 0
+
+    def lost(self, error: IndefiniteError) -> None:
+        self._lost.append(error)
 
 
 def caller_of(
-    port: Port, delivered: list[Op], lost: list[IndefiniteError] | None = None, **more
+    port: Port, delivered: list[Op], lost: list[IndefiniteError] | None = None, **overrides
 ) -> BatchingClient[Op, Op]:
-    return BatchingClient(
-        port,
-        encode=lambda ops: repr([tuple(o) for o in ops]).encode(),
-        decode=decoded,
-        deliver=delivered.extend,
-        key=lambda o: o.key,
-        settles=lambda r, o: r.attempt >= o.attempt,
-        key_of_result=lambda r: r.key,
-        lost=None if lost is None else lost.append,
-        **more,
-    )
+    channel = OpChannel(delivered, [] if lost is None else lost)
+    vars(channel).update(overrides)
+    return BatchingClient(port, channel)
 
 
 async def until(condition) -> None:
@@ -128,7 +142,7 @@ async def test_what_fills_two_calls_leaves_in_both_at_once(monkeypatch) -> None:
 
 async def test_what_nobody_waits_for_leaves_in_company_or_a_little_later() -> None:
     port, delivered = Port(), []
-    caller = caller_of(port, delivered, deferrable=lambda op: op.key.startswith("patient"))
+    caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("patient"))
     caller.send([Op("patient-1")])
     await asyncio.sleep(0)
     assert port.calls == []
@@ -146,7 +160,7 @@ async def test_what_nobody_waits_for_leaves_in_company_or_a_little_later() -> No
 async def test_what_ends_work_leaves_before_what_begins_some(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 3)
     port, delivered = Port(), []
-    caller = caller_of(port, delivered, goes_first=lambda op: op.key.startswith("commit"))
+    caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("commit"))
     port.responder.busy = True
     caller.send([Op("a")])
     await until(lambda: len(port.calls) == 1)

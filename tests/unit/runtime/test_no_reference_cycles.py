@@ -32,7 +32,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer
+from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
@@ -132,16 +132,21 @@ async def test_an_exchange_leaves_none() -> None:
             responder.put("me", msgspec.msgpack.decode(payload))
             return msgspec.msgpack.encode(await responder.collect("me"))
 
+    class Numbers(Channel[int, int]):
+        key = int
+        encode, deliver = msgspec.msgpack.encode, received.extend
+
+        def decode(self, answer: bytes) -> tuple[str, list[int]]:
+            return "", msgspec.msgpack.decode(answer)
+
+        def settles(self, _result: int, _operation: int) -> bool:
+            return True
+
+        def size(self, _operation: int) -> int:
+            return 0
+
     responder.open("me")
-    caller: BatchingClient[int, int] = BatchingClient(
-        Port(),
-        encode=msgspec.msgpack.encode,
-        decode=lambda answer: ("", msgspec.msgpack.decode(answer)),
-        deliver=received.extend,
-        key=lambda number: number,
-        settles=lambda *_: True,
-        key_of_result=lambda number: number,
-    )
+    caller = BatchingClient(Port(), Numbers())
 
     async def once(number: int) -> None:
         caller.send([number])
