@@ -93,10 +93,10 @@ class Channel(ABC, Generic[Op, Result]):
         """
         return False
 
-    def lost(self, error: IndefiniteError) -> None:  # noqa: B027 - optional
+    def lost(self, error: IndefiniteError) -> None:
         """Learn that the server does not answer; called once per outage."""
 
-    def repeated(self, keys: Iterable[Hashable]) -> None:  # noqa: B027 - optional
+    def repeated(self, keys: Iterable[Hashable]) -> None:
         """Learn of operations that are sent again unanswered: the server may run both copies."""
 
 
