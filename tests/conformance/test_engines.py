@@ -119,12 +119,17 @@ BROKEN = [
 
 @pytest.mark.parametrize(("run", "where", "old", "new"), BROKEN)
 def test_a_broken_engine_is_found(engine, run, where, old, new) -> None:
-    broken = engine(where.partition(".")[0])
+    name = where.partition(".")[0]
+
+    def run_as_above() -> None:
+        for seed in [seed for one, seed in RUNS if one == name]:
+            run(engine(name), seed)
+
     with (
         Edit(f"raytx.orchestrator.storage.{where}", old, new).applied(),
         pytest.raises(AssertionError),
     ):
-        run(broken, 0)
+        run_as_above()
 
 
 def answers(reader, calls: Mapping[str, list[tuple]]) -> list:
