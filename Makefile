@@ -1,5 +1,5 @@
 # Each target needs: pip install -e '.[test,lint]'
-.PHONY: format lint types test test-slow docs
+.PHONY: format lint types test test-slow docs pins
 
 format:
 	ruff check --fix --exit-zero --quiet .
@@ -21,3 +21,8 @@ test-slow:
 docs:
 	python docs/generate.py
 	mkdocs build --strict
+
+# The versions that CI installs; needs uv
+pins:
+	uv pip compile --quiet --upgrade --no-header --no-annotate --python-version 3.11 \
+		--extra test --extra lint pyproject.toml --output-file .ci/constraints.txt
