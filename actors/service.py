@@ -6,7 +6,6 @@ from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any
 
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.handlers import definition_error
 from raytx.actors.runtime.local import JournalReader, LocalService, row_history
 from raytx.actors.runtime.operation import (
     Call,
@@ -16,6 +15,7 @@ from raytx.actors.runtime.operation import (
     State,
     bind_operations,
     check_service_name,
+    definition_error,
     operation_names,
 )
 from raytx.actors.runtime.query import Query, bind_queries

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raytx.actors.runtime.handlers import definition_error
+from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit

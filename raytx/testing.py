@@ -1,7 +1,6 @@
 """Tests for your own sagas and services, without Ray and within seconds."""
 
-from raytx.actors.sql_testing import SqlServiceBench
-from raytx.actors.testing import ServiceBench
+from raytx.actors.testing import ServiceBench, SqlServiceBench
 from raytx.orchestrator.testing import (
     ContractReport,
     Ended,

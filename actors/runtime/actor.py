@@ -13,14 +13,18 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import msgspec
 
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import (
+    REPORT_AFTER_MS,
+    AsyncCalls,
+    CallThread,
+    Report,
+    working,
+)
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Outcome, Work, run_batch
-from raytx.actors.runtime.call_thread import CallThread
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.ledger import answer, finish_first
 from raytx.actors.runtime.metrics import ServiceMeter
-from raytx.actors.runtime.outside_calls import REPORT_AFTER_MS, Report, working
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
 from raytx.actors.runtime.query_server import (

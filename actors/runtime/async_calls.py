@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.actors.runtime.batch import Outcome, RefusedRequest, call_outside
-from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed, undoes_unknown
+from msgspec.structs import replace
+
+from raytx.actors.runtime.batch import UNASKED, Outcome, RefusedRequest, call_outside
 from raytx.actors.runtime.quarantine import CALLING
-from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALLS_MAX
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.rpc.http_connections import UnknownEffectError
+from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.user_code import (
     describe_failure,
     fresh_context,
@@ -24,18 +31,22 @@ from raytx.orchestrator.user_code import (
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping
-
     from raytx.actors.runtime.batch import Work
-    from raytx.actors.runtime.call_thread import CallThread
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import Operation
-    from raytx.actors.runtime.outside_calls import Report
     from raytx.actors.runtime.provider import Provider
     from raytx.orchestrator.core.messages import Command
 
 # How many calls of a service run at once, unless the settings say otherwise
 CALLS_AT_ONCE_MAX = 256
+
+# After this time a sender gets a report that its message is being worked on
+REPORT_AFTER_MS = 250
+
+# A loop that has no turn for so long is blocked
+TURN_S_MAX = 0.2
+# How long `close` waits for the thread
+CLOSE_S_MAX = 2.0
 
 
 class AsyncCalls:
@@ -259,3 +270,302 @@ class _TooLongError(TimeoutError):
 
 def _now_ms() -> int:
     return int(asyncio.get_running_loop().time() * 1_000)
+
+
+class Report(NamedTuple):
+    """A reply that says that a message is being worked on, and who gets it."""
+
+    peer: str
+    reply: Reply
+
+
+class _Pending:
+    """One (transaction, step) with a call that has not returned."""
+
+    __slots__ = (
+        "command",
+        "made",
+        "newest_ms",
+        "reported",
+        "result",
+        "running",
+        "since_ms",
+        "waiting",
+    )
+
+    def __init__(self, command: Command, result: bytes | None) -> None:
+        self.command = command
+        # Of the prepare, for the call of a commit or rollback
+        self.result = result
+        # How many calls were made, and how many are running
+        self.made = self.running = 0
+        # When the latest call started
+        self.newest_ms = 0
+        self.waiting: list[Work] = []
+        # When each of them arrived
+        self.since_ms: list[int] = []
+        # How many of them have been reported as being worked on
+        self.reported = 0
+
+
+class OutsideCalls:
+    """The calls that are running, and the messages that wait for them.
+
+    A repeated message joins the call for its (transaction, step). If that has taken longer than
+    `CALL_AGAIN_MS`, the repeat starts a second call with the same request, and the first good
+    answer counts. There is no second call while an unknown effect is undone, since that has a wait
+    in it. All times are monotonic, in ms.
+    """
+
+    def __init__(self) -> None:
+        self._pending: dict[Key, _Pending] = {}
+
+    def __len__(self) -> int:
+        return len(self._pending)
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._pending
+
+    def command(self, key: Key) -> Command | None:
+        """The message of this step for which a call is running."""
+        pending = self._pending.get(key)
+        return pending.command if pending else None
+
+    def result(self, key: Key) -> bytes | None:
+        """What the prepare returned, for a commit or rollback that is running."""
+        pending = self._pending.get(key)
+        return pending.result if pending else None
+
+    def is_superseded(self, work: Work) -> bool:
+        """Whether this commit or rollback ends the call that is running for its step."""
+        command = work.call or work.command
+        running = self.command((command.transaction, command.step))
+        return running is not None and _is_later(command, running)
+
+    def waiting(self, key: Key) -> list[Work]:
+        """The messages that wait for this step's answer, in the order of arrival."""
+        pending = self._pending.get(key)
+        return pending.waiting if pending else []
+
+    def join(self, work: Work, now_ms: int) -> Command | None:
+        """Let a message wait for its answer.
+
+        Returns:
+            The message to make a call for, None if no call has to start.
+        """
+        command = work.call or work.command
+        key = (command.transaction, command.step)
+        pending = self._pending.get(key)
+        if pending is None:
+            pending = self._pending[key] = _Pending(command, work.result)
+        elif _is_later(command, pending.command):
+            # The messages that waited for the prepare find the row after the rollback
+            before, pending = pending, _Pending(command, work.result)
+            pending.waiting, pending.since_ms = before.waiting, before.since_ms
+            pending.reported = before.reported
+            self._pending[key] = pending
+        pending.waiting.append(work)
+        pending.since_ms.append(now_ms)
+        if _is_later(pending.command, command):
+            return None
+        if pending.running and (
+            pending.running >= CALLS_MAX
+            or now_ms - pending.newest_ms < CALL_AGAIN_MS
+            or undoes_unknown(command, work.result)
+        ):
+            return None
+        pending.made += 1
+        pending.running += 1
+        pending.newest_ms = now_ms
+        return pending.command
+
+    def answered(self, key: Key, answer: Any) -> list[Work]:
+        """Take the first good answer, and return the messages that waited for it.
+
+        Rollbacks come first, then the latest attempt, since the row keeps its number.
+        """
+        pending = self._pending.pop(key, None)
+        if pending is None:
+            return []
+        asked = pending.command.request
+        is_only = pending.made == 1 and any(work.is_only for work in pending.waiting)
+        # The answer is only for messages with the request that `ask_x` got. Others are handled
+        # again without it.
+        works = [
+            replace(
+                work,
+                answer=answer if (work.call or work.command).request == asked else UNASKED,
+                is_only=is_only,
+            )
+            for work in pending.waiting
+        ]
+        works.sort(key=lambda work: (work.command.kind is not Kind.ROLLBACK, -work.command.attempt))
+        return works
+
+    def failed(self, key: Key) -> list[Work]:
+        """Note that a call has failed.
+
+        Returns:
+            The messages that waited for it; none while another call for the step is running.
+        """
+        pending = self._pending.get(key)
+        if pending is None:
+            return []
+        pending.running -= 1
+        return [] if pending.running else self.dropped(key)
+
+    def dropped(self, key: Key) -> list[Work]:
+        """Give up a step's calls; returns the messages that waited for them."""
+        waiting = self.waiting(key)
+        self._pending.pop(key, None)
+        return waiting
+
+    def reports(self, now_ms: int) -> list[Report]:
+        """Reports for messages that have waited for a while, one for each message."""
+        reports = []
+        for pending in self._pending.values():
+            due = sum(now_ms - since_ms >= REPORT_AFTER_MS for since_ms in pending.since_ms)
+            new, pending.reported = pending.waiting[pending.reported : due], due
+            reports += [
+                Report(work.peer, working(work.command, pending.made)) for work in new if work.peer
+            ]
+        return reports
+
+
+def undoes_unknown(command: Command, result: object) -> bool:
+    """Whether this call undoes a prepare of which nobody knows what it has done outside."""
+    return command.kind is Kind.ROLLBACK and result is None
+
+
+def _is_later(command: Command, other: Command) -> bool:
+    """Whether a message is a commit or rollback, and the other one the prepare before it."""
+    return other.kind is Kind.PREPARE and command.kind in (Kind.COMMIT, Kind.ROLLBACK)
+
+
+def call_failed(command: Command, code: str, message: str, retry_after_ms: int = 0) -> Reply:
+    """Reply that a call has failed; this does not mean that the service has failed."""
+    return Reply(
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        Status.ERROR,
+        code,
+        message,
+        calls=1,
+        retry_after_ms=retry_after_ms,
+    )
+
+
+def working(command: Command, calls: int = 0) -> Reply:
+    """Reply that a message is being worked on, with the number of calls made for it."""
+    return Reply(
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        Status.WORKING,
+        calls=calls,
+    )
+
+
+class CallThread:
+    """Runs coroutines of the app; a library that blocks holds up these calls and nothing else.
+
+    The thread starts with the first call. A call runs in a copy of its caller's context.
+
+    Args:
+        name: the thread's.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+        self._probe: LoopProbe | None = None
+
+    @property
+    def ident(self) -> int:
+        """The thread's ident; 0 before the first call."""
+        # `close` may run at the same time
+        thread = self._thread
+        return thread.ident or 0 if thread else 0
+
+    def progress(self) -> object:
+        """For the watchdog: None while the loop takes turns, otherwise what it is waited for."""
+        return self._probe.progress() if self._probe else None
+
+    async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        """Return what the coroutine returns; if this is cancelled, the coroutine is too."""
+        if self._loop is None:
+            self._loop = take_app_loop()
+            self._probe = LoopProbe(self._loop)
+            self._thread = threading.Thread(
+                target=_serve, args=(self._loop,), name=self._name, daemon=True
+            )
+            self._thread.start()
+        returned, error = await asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(_caught(call), self._loop)
+        )
+        if error is None:
+            return returned
+        try:
+            raise error
+        finally:
+            # The error refers to this frame
+            del error
+
+    async def blocked_at(self) -> str:
+        """File and line at which a library blocks the loop; "" if the loop takes turns."""
+        if self._loop is None or self._thread is None:
+            return ""
+        turn = asyncio.run_coroutine_threadsafe(asyncio.sleep(0), self._loop)
+        try:
+            await asyncio.wait_for(asyncio.wrap_future(turn), TURN_S_MAX)
+        except TimeoutError:
+            frame = sys._current_frames().get(self._thread.ident or 0)  # noqa: SLF001 - the documented way to another thread's frames
+            if frame is not None:
+                return f"{frame.f_code.co_filename}, line {frame.f_lineno}"
+        return ""
+
+    def close(self) -> None:
+        """Stop the thread, if there is one; its calls are cancelled already."""
+        if self._loop is not None and self._thread is not None:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            # A library may block it for ever
+            self._thread.join(CLOSE_S_MAX)
+            self._loop = self._thread = None
+
+
+def _serve(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        # A task that a call has started may exit: that ends the loop's run, and the others go on
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            break
+    # As `asyncio.run` does: a library may keep its connections open in a generator
+    loop.run_until_complete(loop.shutdown_asyncgens())
+    loop.close()
+
+
+async def _caught(call: Callable[[], Coroutine[Any, Any, Any]]) -> tuple[Any, BaseException | None]:
+    """Return the error with the result: raised, `SystemExit` would end the loop."""
+    # A call that was given up before it could start ends here: it must do nothing any more
+    await asyncio.sleep(0)
+    try:
+        return await call(), None
+    except asyncio.CancelledError:
+        raise
+    except BaseException as error:  # noqa: BLE001 - the caller raises it
+        return None, error
+
+
+class CallsOnSameLoop(CallThread):
+    """Runs the coroutines on the loop that asks for them: for simulations and tests."""
+
+    def __init__(self) -> None:
+        super().__init__("")
+
+    async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        """Return what the coroutine returns."""
+        return await call()

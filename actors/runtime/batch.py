@@ -15,7 +15,6 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
-from raytx.actors.runtime.crash_marks import Lane
 from raytx.actors.runtime.ledger import (
     Action,
     Fence,
@@ -27,7 +26,7 @@ from raytx.actors.runtime.ledger import (
     reply_for,
 )
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
-from raytx.actors.runtime.quarantine import Quarantine, mark_of
+from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.orchestrator.core.ids import partitions_in
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status

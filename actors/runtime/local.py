@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, call_outside
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.outside_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.query import Query, QueryState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import ledger_row

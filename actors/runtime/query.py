@@ -9,8 +9,14 @@ from typing import Any, NoReturn
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.handlers import check_query, query_names
-from raytx.actors.runtime.operation import Refused, annotations_of, besides, expect_model
+from raytx.actors.runtime.operation import (
+    Refused,
+    annotations_of,
+    besides,
+    check_query,
+    expect_model,
+    query_names,
+)
 from raytx.actors.runtime.state import check_key, decode_value
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from raytx.actors.runtime.cache import LruCache, RecentIds
-from raytx.actors.runtime.key_guesser import KeyGuesser
+from raytx.actors.runtime.cache import KeyGuesser, LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.orchestrator.storage.tables import ServiceChanges, ServiceTables, StoreFullError
 

@@ -5,7 +5,7 @@ from enum import StrEnum
 
 import pytest
 
-from raytx.actors.runtime.key_guesser import GUESSES_MAX, KeyGuesser
+from raytx.actors.runtime.cache import GUESSES_MAX, KeyGuesser
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.storage.engines import place_at

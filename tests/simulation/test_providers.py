@@ -9,9 +9,8 @@ from unittest.mock import patch
 import pytest
 
 from raytx.actors.runtime import ledger
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import AsyncCalls, OutsideCalls
 from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.outside_calls import OutsideCalls
 from raytx.actors.service import Call
 from raytx.orchestrator.testing import Simulator, Workload, explore, given, sweep, tell
 from raytx.testing import check_app

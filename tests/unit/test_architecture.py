@@ -68,7 +68,6 @@ LAYERS = (
     "actors.http_service",
     "actors.sql_service",
     "actors.testing",
-    "actors.sql_testing",
     "orchestrator.deploy",
     "orchestrator.client",
     "orchestrator",

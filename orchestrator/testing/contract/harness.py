@@ -23,9 +23,8 @@ from raytx.orchestrator.core.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
 from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.testing.contract.hidden_state import HiddenStateCheck
-from raytx.orchestrator.testing.contract.nondeterminism import NondeterminismCheck
 from raytx.orchestrator.testing.contract.report import Rule, Verdicts, differences, short
+from raytx.orchestrator.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
 from raytx.orchestrator.values.codec import codec_of
 
 BEGAN_MS = 1_700_000_000_000

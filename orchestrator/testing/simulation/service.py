@@ -11,9 +11,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 import msgspec
 
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
-from raytx.actors.runtime.call_thread import CallsOnSameLoop, CallThread
+from raytx.actors.runtime.async_calls import (
+    REPORT_AFTER_MS,
+    CallsOnSameLoop,
+    CallThread,
+    undoes_unknown,
+)
 from raytx.actors.runtime.operation import BoundService, Call, NotYet, Operation, Refused
-from raytx.actors.runtime.outside_calls import REPORT_AFTER_MS, undoes_unknown
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of

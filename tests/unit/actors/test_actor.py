@@ -10,8 +10,8 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime import actor as host_module
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
+from raytx.actors.runtime.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.batch import run_batch
-from raytx.actors.runtime.call_thread import CallsOnSameLoop, CallThread
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status

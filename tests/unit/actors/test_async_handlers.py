@@ -18,9 +18,8 @@ from pydantic import BaseModel
 
 from raytx import HttpService
 from raytx.actors.runtime import batch
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.batch import BatchRunner, Outcome, RefusedRequest, Work
-from raytx.actors.runtime.call_thread import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.provider import Provider, is_unreachable
 from raytx.actors.runtime.store import Retention, Store

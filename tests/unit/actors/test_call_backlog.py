@@ -7,9 +7,8 @@ import asyncio
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.batch import Work
-from raytx.actors.runtime.call_thread import CallsOnSameLoop
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Service

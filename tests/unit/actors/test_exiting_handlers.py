@@ -12,9 +12,8 @@ from typing import Any, NoReturn
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import AsyncCalls, CallThread
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
-from raytx.actors.runtime.call_thread import CallThread
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State

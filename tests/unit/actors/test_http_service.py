@@ -24,7 +24,7 @@ from pydantic.alias_generators import to_camel
 from raytx import Call, HttpService, NotYet, Refused, Saga, Service, Step
 from raytx.actors import http_service
 from raytx.actors.http_service import JsonObject
-from raytx.actors.runtime.call_thread import CallThread
+from raytx.actors.runtime.async_calls import CallThread
 from raytx.actors.runtime.provider import is_unreachable
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OutsideCall

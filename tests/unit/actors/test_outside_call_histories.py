@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel, FutureDatetime
 
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
-from raytx.actors.runtime.call_thread import CallsOnSameLoop
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store

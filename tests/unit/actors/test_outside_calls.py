@@ -7,10 +7,13 @@ import asyncio
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.async_calls import (
+    REPORT_AFTER_MS,
+    AsyncCalls,
+    CallsOnSameLoop,
+    OutsideCalls,
+)
 from raytx.actors.runtime.batch import UNASKED, Outcome, Work
-from raytx.actors.runtime.call_thread import CallsOnSameLoop
-from raytx.actors.runtime.outside_calls import REPORT_AFTER_MS, OutsideCalls
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State

@@ -9,8 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.crash_marks import CrashMarks, Lane, Mark
-from raytx.actors.runtime.quarantine import CRASHES_MAX, Quarantine
+from raytx.actors.runtime.quarantine import CRASHES_MAX, CrashMarks, Lane, Mark, Quarantine
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status

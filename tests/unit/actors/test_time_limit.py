@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raytx.actors.runtime.time_limit import TimeLimit
+from raytx.actors.runtime.query_server import TimeLimit
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+from raytx.actors.runtime.async_calls import CallThread
 from raytx.actors.runtime.batch import BatchRunner, Work
-from raytx.actors.runtime.call_thread import CallThread
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.shop import payment
 from raytx.orchestrator.core.ids import make_id

@@ -21,8 +21,8 @@ from raytx.actors.shop.inventory import Inventory
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.testing import check_app, check_service
-from raytx.orchestrator.testing.contract.nondeterminism import NondeterminismCheck
 from raytx.orchestrator.testing.contract.report import Rule
+from raytx.orchestrator.testing.contract.side_effects import NondeterminismCheck
 from unit.testing import wrong_services as wrong
 
 SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}

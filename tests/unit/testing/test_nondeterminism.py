@@ -19,8 +19,7 @@ from enum import StrEnum
 import pytest
 from loguru import logger
 
-from raytx.orchestrator.testing.contract.hidden_state import HiddenStateCheck
-from raytx.orchestrator.testing.contract.nondeterminism import NondeterminismCheck
+from raytx.orchestrator.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
 
 
 class Colour(StrEnum):
