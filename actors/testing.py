@@ -135,7 +135,9 @@ class ServiceBench:
         payload = encode_plain(request)
         model = _read_request(operation, payload)
         command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
-        answer = run_on_app_loop(operation.inquire(command, model)) if operation.asks else None
+        answer = (
+            run_on_app_loop(operation.call_external(command, model)) if operation.asks else None
+        )
         before = self.state.snapshot()
         result = self._call(partial(operation.start, command), model, answer)
         refused = isinstance(result, Refused)
@@ -176,7 +178,9 @@ class ServiceBench:
         request = operation.read_stored_request(encode_plain(row.request))
         result = operation.read_result(self._encoded_results[transaction, name])
         if operation.is_async:
-            refused: Refused | None = run_on_app_loop(operation.inquire(command, request, result))
+            refused: Refused | None = run_on_app_loop(
+                operation.call_external(command, request, result)
+            )
             if refused is not None:
                 return refused
         else:

@@ -545,7 +545,7 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
     """
     request = read_request(operation, command, accepted=True)
     returned = None if result is None else operation.read_result(result)
-    return await operation.inquire(command, request, returned)
+    return await operation.call_external(command, request, returned)
 
 
 class _Batch:

@@ -77,7 +77,7 @@ class FaultyOperation(Operation):
             or (settings.tail_ms > 0 and settings.tail_probability > 0)
         )
 
-    async def inquire(
+    async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
         """Wait for the simulated latency, then make the operation's own call if it has one."""
@@ -89,7 +89,7 @@ class FaultyOperation(Operation):
         # An `async def` handler has its effect here, so that a fault must come before it
         if self.inner.is_async and (refused := self._fail_or_decline(command)):
             return refused
-        return await self.inner.inquire(command, request, result)
+        return await self.inner.call_external(command, request, result)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
         """Prepare or perform, unless a fault occurs first."""

@@ -241,10 +241,10 @@ class _WatchedOperation(Operation):
     inner: Operation
     watch: Watch
 
-    async def inquire(
+    async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
-        return await self.inner.inquire(command, request, result)
+        return await self.inner.call_external(command, request, result)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
         call = HandlerCall(

@@ -185,15 +185,15 @@ class Operation:
 
     @property
     def asks(self) -> bool:
-        """Whether `inquire` must return an answer before `start`."""
+        """Whether `call_external` must return an answer before `start`."""
         return self.is_async or self.ask is not None
 
     @property
     def calls_outside(self) -> bool:
-        """Whether `inquire` may do something outside that a rollback has to undo."""
+        """Whether `call_external` may do something outside that a rollback has to undo."""
         return self.prepares and (self.is_async or self.ask is not None)
 
-    async def inquire(
+    async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
         """Call `ask`, or the `async def` handler of this message, and return its answer.

@@ -113,11 +113,11 @@ class _TracedOperation(Operation):
     def asks(self) -> bool:
         return self.inner.asks
 
-    async def inquire(
+    async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
         with _current(self.spans.span_of(command)):
-            return await self.inner.inquire(command, request, result)
+            return await self.inner.call_external(command, request, result)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
         with _current(self.spans.span_of(command)):

@@ -427,7 +427,7 @@ class _SimulatedOperation(Operation):
 
     inner: Operation
 
-    async def inquire(
+    async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -445,7 +445,7 @@ class _SimulatedOperation(Operation):
             if cluster.faulty and cluster.rng.hits("hang", cluster.options.hang):
                 await asyncio.sleep(2 * CALL_MS_MAX / 1_000)
             await asyncio.sleep(cluster.rng.between("ask", 1, 900) / 1_000)
-            return await self.inner.inquire(command, request)
+            return await self.inner.call_external(command, request)
         finally:
             service.called_outside(task)
 
@@ -476,7 +476,7 @@ class _Request:
     ) -> None:
         self.answer: asyncio.Future[Any] = service.loop.create_future()
         self._service, self._command = service, command
-        self._call = partial(operation.inquire, command, request, result)
+        self._call = partial(operation.call_external, command, request, result)
         self._key = Call.of(command, undoes_unknown=undoes_unknown(command, result)).request_key
         cluster = service.cluster
         fault, again_ms = _fault_of(service, operation.call_ms_max)

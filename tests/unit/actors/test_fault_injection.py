@@ -98,9 +98,9 @@ async def test_latency_makes_an_asynchronous_part():
 
     plain = faulty(latency_ms=1).bound["x"]
     assert plain.asks
-    assert await plain.inquire(command(), Anything()) is None
+    assert await plain.call_external(command(), Anything()) is None
     asking = faulty(bound=operation(ask=ask), tail_ms=1, tail_probability=1.0).bound["x"]
-    assert await asking.inquire(command(), Anything(n=4)) == 5
+    assert await asking.call_external(command(), Anything(n=4)) == 5
 
 
 def test_draws_follow_from_the_seed_and_the_attempt():

@@ -64,7 +64,7 @@ async def ask(service: Service, kind: Kind, request=NOTHING, result=None, attemp
     SERVICES.append(service)
     (operation,) = service.bound.values()
     command = Command("t1", "step", kind, attempt, 1, operation.name)
-    return await operation.inquire(command, request, result)
+    return await operation.call_external(command, request, result)
 
 
 def award(url: str, **options) -> HttpService:

@@ -84,7 +84,7 @@ async def test_handlers_run_within_the_span_of_their_message(spans, exporter) ->
     operation = spans.within(bind_operations(purse))["hold"]
     prepare, commit = command(), command(Kind.COMMIT)
     spans.arrived([prepare, commit])
-    answer = await operation.inquire(prepare, Hold())
+    answer = await operation.call_external(prepare, Hold())
     assert operation.start(prepare, {}, Hold(), answer) == Hold(amount=1)
     operation.finish(commit, {}, Hold(), Hold())
     spans.delivered([outcome(prepare, Status.YES), outcome(commit, Status.ACK)])

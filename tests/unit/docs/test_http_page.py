@@ -55,7 +55,7 @@ def test_the_request_of_the_page_is_what_is_sent() -> None:
     )
     transaction, _, step = message["key"].partition("-")
     command = Command(transaction, step, Kind.PREPARE, 1, 1, "redeem")
-    asyncio.run(service.bound["redeem"].inquire(command, JsonObject(message["request"])))
+    asyncio.run(service.bound["redeem"].call_external(command, JsonObject(message["request"])))
     assert sent[0].content == body.encode()
     assert (
         dict(line.split(": ") for line in head.splitlines()).items()

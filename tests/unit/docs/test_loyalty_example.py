@@ -20,7 +20,7 @@ def send(url: str, kind: Kind, step: str, amount: int = 300, secret: str = OLD):
     service = HttpService("loyalty", url, operations=["redeem"], secret=secret)
     request = JsonObject({"customer": "ann", "amount": amount})
     command = Command("t", step, kind, 1, 1, "redeem")
-    found = asyncio.run(service.bound["redeem"].inquire(command, request))
+    found = asyncio.run(service.bound["redeem"].call_external(command, request))
     return found.root if isinstance(found, JsonObject) else found
 
 
