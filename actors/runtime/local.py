@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import BoundService, State
+    from raytx.actors.runtime.provider import Provider
     from raytx.orchestrator.core.messages import Command
     from raytx.orchestrator.runtime.participant import Watch
 
@@ -70,18 +71,25 @@ class LocalService:
         service: the service.
         journal: what is durable.
         watch: called for every call of a handler.
+        open_tables: a `SqlService` needs tables that also lend it a database connection.
     """
 
-    def __init__(self, service: BoundService, journal: Journal, watch: Watch | None = None) -> None:
-        self.tables = MemoryServiceTables(journal)
+    def __init__(
+        self,
+        service: BoundService,
+        journal: Journal,
+        watch: Watch | None = None,
+        open_tables: Callable[[Journal], MemoryServiceTables] = MemoryServiceTables,
+    ) -> None:
+        self.tables = open_tables(journal)
         self.store = Store(self.tables)
-        self._operations, self._queries = service.bound, service.bound_queries
+        self._operations, self._queries = operations_of(service), _queries_of(service, self.tables)
         if watch is not None:
             self._operations = watched(self._operations, watch)
             self._queries = {
                 name: _watched_query(query, watch) for name, query in self._queries.items()
             }
-        self._runner = BatchRunner(service.name, self._operations, self.store)
+        self._runner = runner_of(service, self._operations, self.store)
         self._retention = Retention()
         self._pending: list[Work] = []
         self._failed: list[Outcome] = []
@@ -173,6 +181,37 @@ class LocalService:
             self.asked.remove(key)
             # They will find the tombstone
             self._pending.extend(self._calls.dropped(key))
+
+
+def operations_of(service: Any) -> Mapping[str, Operation]:
+    """Return a service's operations as its actor runs them."""
+    if not service.has_own_tables:
+        return cast("BoundService", service).bound
+    from raytx.actors.runtime.sql_actor import with_connection  # noqa: PLC0415 - psycopg is an extra
+
+    return with_connection(service.bound)
+
+
+def runner_of(
+    service: Any,
+    operations: Mapping[str, Operation],
+    store: Store,
+    provider: Provider | None = None,
+) -> BatchRunner:
+    """Make the batch runner that the service's actor uses."""
+    if not service.has_own_tables:
+        return BatchRunner(service.name, operations, store, provider)
+    from raytx.actors.runtime.sql_actor import SqlBatchRunner  # noqa: PLC0415
+
+    return SqlBatchRunner(service, operations, store, provider)
+
+
+def _queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
+    if not service.has_own_tables:
+        return cast("BoundService", service).bound_queries
+    from raytx.actors.runtime.sql_actor import queries_on  # noqa: PLC0415
+
+    return queries_on(tables, service)
 
 
 @cache

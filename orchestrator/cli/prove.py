@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -37,9 +38,20 @@ Postgres = Annotated[
         metavar="URL", help="Run sweep and schedules in a scratch schema of this database."
     ),
 ]
+Schema = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        help="SQL that creates and fills the tables of a SqlService; runs in a scratch database "
+        "on the --postgres server.",
+    ),
+]
 IgnoredKeys = Annotated[
     list[str] | None,
-    typer.Option(metavar="PREFIX", help="Contract: keys of the state that may differ; repeatable."),
+    typer.Option(
+        metavar="PREFIX",
+        help="Contract: state keys, TABLE or TABLE.COLUMN that may differ; repeatable.",
+    ),
 ]
 IgnoredAttributes = Annotated[
     list[str] | None,
@@ -71,6 +83,7 @@ def prove(
         bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
     ] = False,
     postgres: Postgres = None,
+    schema: Schema = None,
     workers: Annotated[
         int, typer.Option(min=1, max=64, help="Processes that run schedules in parallel.")
     ] = 1,
@@ -102,6 +115,7 @@ def prove(
             _database(postgres, on_disk=disk),
             ignore_key or (),
             ignore_attribute or (),
+            schema,
         )
         results = _run(plan)
     if as_json:

@@ -156,4 +156,5 @@ def _broken(violation: tuple[str, str] | None) -> str:
 def _replay(plan: Plan, options: str) -> str:
     app = f" --app {plan.app}" if plan.app else ""
     postgres = f" --postgres {shlex.quote(plan.postgres.text)}" if plan.postgres else ""
-    return f"replay: raytx test {plan.target}{app} {options}{postgres}"
+    schema = f" --schema {shlex.quote(str(plan.schema))}" if plan.schema else ""
+    return f"replay: raytx test {plan.target}{app} {options}{postgres}{schema}"

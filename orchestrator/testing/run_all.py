@@ -7,15 +7,18 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from importlib import import_module
 from itertools import chain, islice
 from multiprocessing import get_context
+from pathlib import Path
 from typing import Any
 
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.testing.contract.report import ContractReport
@@ -58,6 +61,7 @@ class Plan:
             kinds of disk faults.
         postgres: a database in which sweep and schedules run, in scratch schemas.
         ignore_keys, ignore_attributes: see `check_app`.
+        schema: an SQL file that creates the tables of the app's `SqlService`s.
     """
 
     target: str
@@ -72,6 +76,7 @@ class Plan:
     postgres: DatabaseUrl | None = None
     ignore_keys: Sequence[str] = ()
     ignore_attributes: Sequence[str] = ()
+    schema: Path | None = None
 
     @property
     def chunk(self) -> int:
@@ -179,15 +184,10 @@ def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
 
 def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
+    _check_database_options(plan, app)
     if "contract" in plan.parts:
         began_s = time.monotonic()
-        used = {step.service for name in names for step in app.saga(name).steps}
-        results.contracts = check_app(
-            app,
-            services=used,
-            ignore_keys=plan.ignore_keys,
-            ignore_attributes=plan.ignore_attributes,
-        )
+        results.contracts = _check_contracts(plan, app, names)
         results.elapsed_s["contract"] = time.monotonic() - began_s
     # The sweep would repeat a handler that raises until every deadline, which takes minutes
     if "sweep" in plan.parts and (results.ok or not results.tracebacks):
@@ -209,6 +209,37 @@ def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
                 break
         results.elapsed_s["simulator"] = time.monotonic() - began_s
     return results
+
+
+def _check_database_options(plan: Plan, app: App) -> None:
+    if plan.postgres is None or plan.schema is None:
+        options = {"--postgres URL": plan.postgres, "--schema FILE": plan.schema}
+        missing = " and ".join(name for name, value in options.items() if value is None)
+        refuse_own_tables(
+            app.services,
+            f"add {missing}: the test runs FILE, the SQL that creates and fills these tables, "
+            "in a scratch database on that server",
+        )
+    if plan.schema is not None and not any(service.has_own_tables for service in app.services):
+        raise DefiniteError(
+            ErrorCode.CONFIG, "--schema: the app has no SqlService: omit the option"
+        )
+
+
+def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractReport]:
+    check = partial(
+        check_app,
+        app,
+        services={step.service for name in sagas for step in app.saga(name).steps},
+        ignore_keys=plan.ignore_keys,
+        ignore_attributes=plan.ignore_attributes,
+    )
+    if plan.postgres is None or plan.schema is None:
+        return check()
+    from raytx.orchestrator.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
+
+    with scratch_database(plan.postgres, plan.schema) as database:
+        return check(database=database)
 
 
 def _explore_in_chunks(
@@ -282,7 +313,7 @@ def _simulator(plan: Plan, path: str, saga: str) -> Iterator[Simulator]:
         return
     from raytx.orchestrator.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
 
-    with postgres_storage.scratch_schema(workload.app, plan.postgres) as empty:
+    with postgres_storage.scratch_schema(workload.app, plan.postgres, plan.schema) as empty:
         yield _opened(workload, empty=empty)
 
 

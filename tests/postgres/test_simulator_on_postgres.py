@@ -17,8 +17,9 @@ from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.testing import Options, Simulator, Workload
+from raytx.orchestrator.testing.scratch_database import PREFIX
 from raytx.orchestrator.testing.simulation.crash_sweep import Sweep
-from raytx.orchestrator.testing.simulation.postgres_storage import SCHEMA_PREFIX, scratch_schema
+from raytx.orchestrator.testing.simulation.postgres_storage import scratch_schema
 from simulation.trips import app as trips
 
 COMMAND = ["test", "simulation.trips:book_trip", "--only", "simulator", "--seeds", "2", "--json"]
@@ -30,7 +31,7 @@ def admin(postgres):
     with psycopg.connect(postgres.url, autocommit=True) as connection:
         yield connection
         query = "SELECT nspname FROM pg_namespace WHERE starts_with(nspname, %s)"
-        assert connection.execute(query, [SCHEMA_PREFIX]).fetchall() == []
+        assert connection.execute(query, [PREFIX]).fetchall() == []
 
 
 def run_on(url: str):

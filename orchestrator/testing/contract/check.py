@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -43,6 +43,9 @@ from raytx.orchestrator.testing.contract.rules import (
 )
 from raytx.orchestrator.values.codec import check_unchanged
 
+if TYPE_CHECKING:
+    from raytx.orchestrator.testing.scratch_database import ScratchDatabase
+
 CASES = 100
 
 EXAMPLES = 16
@@ -60,6 +63,7 @@ def check_app(
     case: int | None = None,
     ignore_keys: Collection[str] = (),
     ignore_attributes: Collection[str] = (),
+    database: ScratchDatabase | None = None,
 ) -> list[ContractReport]:
     """Check an app's services on the requests that its sagas' examples send them.
 
@@ -74,12 +78,14 @@ def check_app(
         case: run only this random case.
         ignore_keys: prefixes of keys of the state that may differ, such as statistics.
         ignore_attributes: names of attributes of a service that may change, such as connections.
+        database: the scratch database of an app with a `SqlService`; `raytx test` passes it.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION where an example or the opening is wrong.
     """
-    refuse_own_tables(app.services, NOT_IN_MEMORY)
-    recording = record(app, examples)
+    if database is None:
+        refuse_own_tables(app.services, NOT_IN_MEMORY)
+    recording = record(app, examples, database)
     return [
         _Check(
             service,
@@ -88,6 +94,7 @@ def check_app(
             seed,
             ignore_keys,
             ignore_attributes,
+            database,
         ).run(_case_numbers(cases, case))
         for service in app.services
         if not services or service.name in services
@@ -173,6 +180,7 @@ class _Check:
         seed: int,
         ignore_keys: Collection[str],
         ignore_attributes: Collection[str],
+        database: ScratchDatabase | None = None,
     ) -> None:
         self._service, self._samples, self._verdicts = service, samples, Verdicts(seed)
         # By operation: why its sample requests were refused
@@ -182,6 +190,7 @@ class _Check:
             SideEffectCheck(service, self._verdicts, ignore_attributes),
             entries,
             ignore_keys,
+            database,
         )
 
     def run(
@@ -246,14 +255,16 @@ class Recording(NamedTuple):
     samples: Mapping[str, Sequence[Sample]]
 
 
-def record(app: App, examples: int = EXAMPLES) -> Recording:
+def record(
+    app: App, examples: int = EXAMPLES, database: ScratchDatabase | None = None
+) -> Recording:
     """Run the app's opening transactions, then the first examples of every saga that has any.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION where an opening or example does not fit, or an opening
             transaction aborts.
     """
-    run = _CleanRun(app)
+    run = _CleanRun(app, database)
     for number, (saga, given) in enumerate(app.opening_inputs()):
         refused = run.transact(saga, _sent(saga, given))
         if refused is not None:
@@ -265,6 +276,8 @@ def record(app: App, examples: int = EXAMPLES) -> Recording:
                 f"opening {number} of the app was aborted: {saga.name}: {reply}",
             )
     entries = {name: list(harness.journal.entries) for name, harness in run.harnesses.items()}
+    if database is not None:
+        database.save()
     for saga in app.sagas:
         for number in range(examples if saga.example else 0):
             run.transact(saga, _sent(saga, saga.sample(number)))
@@ -286,9 +299,11 @@ def _sent(saga: Saga, given: BaseModel) -> BaseModel:
 class _CleanRun:
     """All services of an app, and one transaction after the other without faults."""
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, database: ScratchDatabase | None) -> None:
         self.harnesses = {
-            service.name: ContractHarness(service, SideEffectCheck(service, Verdicts(0), ()))
+            service.name: ContractHarness(
+                service, SideEffectCheck(service, Verdicts(0), ()), database=database
+            )
             for service in app.services
         }
         self.samples: dict[str, dict[Sample, None]] = {service.name: {} for service in app.services}

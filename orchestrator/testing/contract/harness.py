@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 from pydantic import BaseModel
 
+from raytx.actors.runtime.local import LocalService
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
@@ -26,6 +27,10 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.testing.contract.report import Rule, Verdicts, differences, short
 from raytx.orchestrator.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
 from raytx.orchestrator.values.codec import codec_of
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.operation import BoundService
+    from raytx.orchestrator.testing.scratch_database import ScratchDatabase
 
 BEGAN_MS = 1_700_000_000_000
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
@@ -139,6 +144,8 @@ class ContractHarness:
         side_effects: checks every handler call.
         entries: the initial entries of the journal.
         ignored: prefixes of keys of the state that are not compared.
+        database: has the tables of a `SqlService`. It holds one state at a time, so only the
+            newest fork can receive messages; older ones keep their last `state`.
     """
 
     def __init__(
@@ -147,6 +154,7 @@ class ContractHarness:
         side_effects: SideEffectCheck,
         entries: Iterable[Any] = (),
         ignored: Collection[str] = (),
+        database: ScratchDatabase | None = None,
     ) -> None:
         self._service, self._side_effects, self._ignored = service, side_effects, tuple(ignored)
         self.journal = Journal(service.name, entries)
@@ -154,13 +162,24 @@ class ContractHarness:
         # Handler calls that did not raise, with their results.
         self.calls: list[tuple[HandlerCall, Any]] = []
         self._attempts = 0
+        self._database = database if service.has_own_tables else None
+        self._case = database.case if database else 0
+        # The contents of the database, and whether a handler has run since they were read
+        self._cells: Mapping[str, bytes] = {}
+        self._is_stale = False
         self._participant = self._open()
 
     def fork(self) -> ContractHarness:
         """Return another harness with the present state."""
-        return ContractHarness(
-            self._service, self._side_effects, self.journal.entries, self._ignored
+        if self._database is not None:
+            assert not self.sent, "a database can only return to its saved contents"
+            self._database.restore()
+            self._cells = self._cells or self._database.cells(self._ignored)
+        fork = ContractHarness(
+            self._service, self._side_effects, self.journal.entries, self._ignored, self._database
         )
+        fork._cells = self._cells
+        return fork
 
     def reopen(self) -> None:
         """Restart the service: only its journal remains."""
@@ -228,11 +247,8 @@ class ContractHarness:
 
     def state(self) -> dict[str, bytes]:
         """Return the encoded value of every key that is compared."""
-        return {
-            key: value
-            for key, value in self._participant.values.items()
-            if not key.startswith(self._ignored)
-        }
+        values = self._participant.values if self._database is None else self._cells
+        return {key: value for key, value in values.items() if not key.startswith(self._ignored)}
 
     def check_end(self, sample: Sample, reply: Reply) -> None:
         """Check that a commit or rollback did not fail."""
@@ -266,9 +282,16 @@ class ContractHarness:
         return (rule, sample.operation) in self._side_effects.verdicts.found
 
     def _open(self) -> LocalParticipant:
-        return self._service.local(self.journal, self._watch)
+        if self._database is None:
+            return self._service.local(self.journal, self._watch)
+        service = cast("BoundService", self._service)
+        return LocalService(service, self.journal, self._watch, self._database.service_tables)
 
     def _watch(self, call: HandlerCall, run: Callable[[], Any]) -> Any:
+        if self._database is not None:
+            assert self._case == self._database.case, "a newer fork has taken over the database"
+            self._database.handler = f"service {self._service.name!r}: {call.part}_{call.operation}"
+            self._is_stale = True
         returned = self._side_effects.watch(call, run, self.sent)
         self.calls.append((call, returned))
         return returned
@@ -288,6 +311,8 @@ class ContractHarness:
 
     def _turn(self) -> list[Reply]:
         mails = self._participant.turn(BEGAN_MS, 0)
+        if self._database is not None and self._is_stale:
+            self._cells, self._is_stale = self._database.cells(self._ignored), False
         return [reply for mail in mails for reply in _REPLIES.decode(mail.payload).replies]
 
 

@@ -232,22 +232,25 @@ def _expect_no_change(  # noqa: PLR0917
 def replays(harness: ContractHarness, sample: Sample) -> None:
     """Send the same messages to two processes with the same state."""
     for ends in [(PREPARE, COMMIT), (PREPARE, ROLLBACK)] if sample.prepares else [(PERFORM,)]:
-        one, two = harness.fork(), harness.fork()
+        one, first = harness.fork(), []
         for kind in ends:
-            answers = one.send(kind, _A, sample), two.send(kind, _A, sample)
-            name = kind.name.lower()
+            reply = one.send(kind, _A, sample)
+            first.append((reply, one.state()))
+            if reply.status not in (Status.YES, Status.ACK):
+                break
+        two = harness.fork()
+        for kind, (reply, state) in zip(ends, first, strict=False):
+            again, name = two.send(kind, _A, sample), kind.name.lower()
             two.expect(
                 Rule.REPLAYS,
-                same_answer(*answers),
+                same_answer(reply, again),
                 sample,
-                f"the same {name} was answered {_describe(answers[0])}, "
-                f"and by another process {_describe(answers[1])}",
+                f"the same {name} was answered {_describe(reply)}, "
+                f"and by another process {_describe(again)}",
             )
-            left = differences(one.state(), two.state())
+            left = differences(state, two.state())
             problem = f"the same {name} wrote something else in another process"
             two.expect(Rule.REPLAYS, not left, sample, problem, difference=left)
-            if answers[0].status not in (Status.YES, Status.ACK):
-                break
 
 
 def late_answer(harness: ContractHarness, sample: Sample) -> None:
@@ -341,7 +344,8 @@ def _situations(harness: ContractHarness, samples: Sequence[Sample]) -> Iterator
     for sample in {sample.operation: sample for sample in reversed(samples)}.values():
         fork = harness.fork()
         fork.send(Kind.PREPARE if sample.prepares else Kind.PERFORM, 1, sample)
-        yield fork.fork()
+        fork.reopen()
+        yield fork
         if sample.prepares:
             fork.send(Kind.COMMIT, 1, sample)
             yield fork

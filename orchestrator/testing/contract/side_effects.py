@@ -41,8 +41,10 @@ _CLOCKS = frozenset(
 _DATES = frozenset({"now", "utcnow", "today"})
 _RANDOM = frozenset({"random", "getrandbits"})
 _OF_A_PROCESS = frozenset({"id", "hash"})
-# Time stamps of log lines do not influence any result.
-_LOGGING = frozenset({"logging", "loguru"})
+# The timestamps of log lines and the timeouts of the database driver do not affect any result
+_EXEMPT = frozenset({"logging", "loguru", "psycopg"})
+# It times the handlers of a `SqlService`
+_SQL_RUNTIME = "raytx.actors.runtime.sql_actor"
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
 # The instance behind the functions of the module `random`.
 _SHARED_RANDOM = random.random.__self__  # type: ignore[attr-defined]
@@ -154,7 +156,7 @@ class NondeterminismCheck:
         if event != "c_call":
             return
         what = _source(called, frame)
-        if what and not _logs(frame):
+        if what and not _is_exempt(frame):
             self._asked.append(
                 f"{what} in {PurePath(frame.f_code.co_filename).name}, line {frame.f_lineno}"
             )
@@ -185,9 +187,11 @@ def _own(frame: FrameType) -> bool:
     return code.co_name != "__hash__" and not code.co_filename.startswith(_LIBRARIES)
 
 
-def _logs(frame: FrameType | None) -> bool:
+def _is_exempt(frame: FrameType | None) -> bool:
+    if frame is not None and frame.f_globals.get("__name__") == _SQL_RUNTIME:
+        return True
     while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] in _LOGGING:
+        if frame.f_globals.get("__name__", "").partition(".")[0] in _EXEMPT:
             return True
         frame = frame.f_back
     return False

@@ -9,23 +9,27 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psycopg
 
+from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.records import Decided
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.memory.journal import Point
+from raytx.orchestrator.storage.postgres.app_tables import AppTables
+from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.storage.postgres.connection import (
     Connection,
     PostgresSql,
     damaged,
-    describe,
     may_pass,
     user_error,
 )
@@ -49,6 +53,13 @@ from raytx.orchestrator.storage.tables import (
     StoreError,
     service_kind,
 )
+from raytx.orchestrator.testing.scratch_database import (
+    IDLE_TIMEOUT,
+    PREFIX,
+    ScratchDatabase,
+    drop_scratch,
+    scratch_database,
+)
 from raytx.orchestrator.testing.simulation.sql_storage import SqlStores
 
 if TYPE_CHECKING:
@@ -56,8 +67,6 @@ if TYPE_CHECKING:
     from raytx.orchestrator.testing.simulation.process import SimulatedProcess
     from raytx.orchestrator.testing.simulation.storage import Stores
     from raytx.orchestrator.testing.simulation.workload import InitialState
-
-SCHEMA_PREFIX = "raytx_test_"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,17 +92,26 @@ class InitialSchema:
 
 
 @contextmanager
-def scratch_schema(app: App, database: DatabaseUrl) -> Iterator[InitialState]:
+def scratch_schema(
+    app: App, database: DatabaseUrl, tables: Path | None = None
+) -> Iterator[InitialState]:
     """Create empty stores in a new schema, whichever one the URL names, and drop it afterwards.
+
+    With `tables`, the schema file of an app with a `SqlService`, it is in a scratch database.
 
     Raises:
         DefiniteError: E_CONFIG, E_DATA_DIR: the role or the database is not fit for it.
         IndefiniteError: E_UNREACHABLE.
     """
-    url = database._replace(schema=SCHEMA_PREFIX + secrets.token_hex(8))
-    connect = partial(Connection, url, "test", **database.secrets())
+    if tables is not None:
+        with scratch_database(database, tables) as scratch:
+            catalog = _create(scratch, scratch.url, app)
+            scratch.save()
+            yield InitialSchema(app, scratch.url, scratch, catalog)
+        return
+    url = database._replace(schema=PREFIX + secrets.token_hex(8))
     try:
-        with closing(connect()) as connection:
+        with closing(Connection(url, "test", **database.secrets())) as connection:
             if not connection.value("SELECT has_database_privilege(current_database(), 'CREATE')"):
                 raise DefiniteError(
                     ErrorCode.CONFIG,
@@ -103,9 +121,8 @@ def scratch_schema(app: App, database: DatabaseUrl) -> Iterator[InitialState]:
             try:
                 yield InitialSchema(app, url, connection, _create(connection, url, app))
             finally:
-                # An interrupt may have left it in any state
                 connection.close()
-                _drop(connect, url)
+                drop_scratch(database, f"DROP SCHEMA IF EXISTS {url.schema} CASCADE")
     except psycopg.Error as error:
         raise user_error(url, error) from error
 
@@ -126,17 +143,37 @@ class PostgresStores(SqlStores):
         self.initial = initial
         self.outage: psycopg.Error | None = None
         self._full: set[str] = set()
-        # Handlers run while it is open
-        initial.connection.script("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5min'")
+        connection = initial.connection
+        self._database = connection if isinstance(connection, ScratchDatabase) else None
+        if self._database is None:
+            connection.script(f"BEGIN; {IDLE_TIMEOUT}")
+        else:
+            self._database.restore()
 
     def open_log(self) -> LogTables:
         return _LogTables(self, "log", self._cluster.run)
 
     def open_service(self, name: str) -> ServiceTables:
-        return _ServiceTables(self, name, self._cluster.run)
+        has_own_tables = self._cluster.app.by_service[name].has_own_tables
+        return (_AppTables if has_own_tables else _ServiceTables)(self, name, self._cluster.run)
+
+    def read_service(self, name: str) -> LedgerReader:
+        service: Any = self._cluster.app.by_service[name]
+        database = self._database
+        if database is None or not service.has_own_tables:
+            return super().read_service(name)
+
+        def audit(_state: object, rows: Iterable[LedgerRow], *, purged: bool) -> ServiceAudit:
+            # The ledger is read first: the audit gets the same connection, with other settings
+            ledger = iter(list(rows))
+            return database.read(Timeouts(0, 0), partial(service.audit, purged=purged), ledger)
+
+        return StoreReader(self._read(name), audit)
 
     def snapshot(self) -> InitialState:
         self.initial.connection.script("COMMIT")
+        if self._database is not None:
+            self._database.save()
         cluster = self._cluster
         return replace(self.initial, decisions=dict(cluster.decisions), ended_ms=cluster.now_ms)
 
@@ -218,6 +255,20 @@ class _ServiceTables(_SimulatedTables, PostgresServiceTables):
     pass
 
 
+class _AppTables(AppTables, _ServiceTables):
+    def commit(self) -> None:
+        try:
+            super().commit()
+        except BaseException:
+            # The server would do so when the crashed process loses its connection
+            self.rollback()
+            raise
+
+    def _take_over(self, connection: Connection, run: str) -> None:
+        """Do not terminate the predecessor's session, which all processes share."""
+        super(AppTables, self)._take_over(connection, run)
+
+
 class _Snapshot(PostgresSql, Snapshot):
     """Reads on the schedule's connection, while no process runs."""
 
@@ -248,15 +299,3 @@ def _create(connection: Connection, url: DatabaseUrl, app: App) -> dict[str, Sto
         catalog = {role: create_store(connection, kind) for role, kind in kinds.items()}
         enter_history(connection)
     return catalog
-
-
-def _drop(connect: Callable[[], Connection], url: DatabaseUrl) -> None:
-    statement = f"DROP SCHEMA IF EXISTS {url.schema} CASCADE"
-    try:
-        with closing(connect()) as connection:
-            connection.script(statement)
-    except psycopg.Error as error:
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            f"{url.text}: {describe(error)}; remove the scratch schema with {statement}",
-        ) from error

@@ -1,0 +1,368 @@
+"""A temporary database with the app's tables, in which `raytx test` runs a `SqlService`.
+
+A scratch schema would not do, because a handler may qualify a table name and reach the real table.
+Each test case runs in one transaction that is rolled back afterwards. Within it, savepoints stand
+in for the service's transactions.
+"""
+
+# ruff: noqa: S608 - statements contain only names that the server has quoted
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager, suppress
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+import psycopg
+from psycopg.pq import TransactionStatus
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.storage.postgres.app_transaction import (
+    READ_ONLY,
+    ROLLBACK,
+    AppTransaction,
+    Timeouts,
+)
+from raytx.orchestrator.storage.postgres.connection import (
+    Connection,
+    describe,
+    may_pass,
+    user_error,
+)
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.values.codec import encode_plain
+
+T = TypeVar("T")
+
+# Of scratch databases and scratch schemas
+PREFIX: Final = "raytx_test_"
+# Replaces a new value that the database has generated: it differs between equivalent runs
+GENERATED: Final = "(generated)"
+# Handlers run while the transaction is open
+IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = '5min'"
+# How `AppTransaction` begins
+_BEGIN: Final = re.compile(r"BEGIN;[^;]*; COMMIT; BEGIN ([^;]*)")
+_SAVEPOINT: Final = "SAVEPOINT raytx_batch"
+# pg_dump encloses its output in these psql commands
+_RESTRICT: Final = re.compile(r"^\\(un)?restrict \w+$", re.MULTILINE)
+# A run holds a connection that is named after its database, from before CREATE until after DROP
+_ABANDONED: Final = f"""
+SELECT datname::text FROM pg_database
+WHERE datname ~ '^{PREFIX}[0-9a-f]{{16}}$' AND pg_get_userbyid(datdba) = current_user
+    AND datname NOT IN (SELECT application_name FROM pg_stat_activity WHERE application_name <> '')
+"""
+_OF_THE_APP: Final = """
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE nspname !~ '^(pg_|information_schema$)' AND NOT relispartition AND NOT EXISTS (
+    SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+"""
+_SEQUENCES: Final = f"SELECT format('%I.%I', nspname, relname) {_OF_THE_APP} AND relkind = 'S'"
+_TABLES: Final = f"""
+SELECT c.oid, CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname,
+    format('%s%I.%I', CASE relkind WHEN 'r' THEN 'ONLY ' END, nspname, relname),
+    ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid
+        WHERE indrelid = c.oid AND indisprimary AND attnum = ANY(indkey) ORDER BY attnum)
+{_OF_THE_APP} AND relkind IN ('r', 'p')"""
+# Columns that the database fills in, and foreign keys to them; each with the generating column
+_GENERATED_COLUMNS: Final = r"""
+WITH RECURSIVE generated (relation, number, source, name) AS (
+    SELECT attrelid, attnum, attrelid, attname
+    FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    WHERE attidentity <> '' OR pg_get_expr(adbin, adrelid)
+        ~* '(nextval|now|_timestamp|random\w*|uuid\w*)\(|current_time|localtime'
+    UNION
+    SELECT conrelid, conkey[array_position(confkey, number)], source, name
+    FROM generated JOIN pg_constraint ON confrelid = relation AND number = ANY(confkey)
+)
+SELECT relation, attname::text, source, name::text
+FROM generated JOIN pg_attribute ON (attrelid, attnum) = (relation, number)"""
+
+# The id of a table, and the name of a column
+_Column = tuple[int, str]
+
+
+class _Table(NamedTuple):
+    name: str
+    sql: str
+    primary_key: list[str]
+
+
+@contextmanager
+def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatabase]:
+    """Create a database on the URL's server, run the schema file in it, and drop it afterwards.
+
+    The database that the URL names is only used to create and drop the other one.
+
+    Raises:
+        DefiniteError: E_CONFIG, the file is invalid or the role may not create a database;
+            E_SERVICE_ERROR, a handler ended the transaction.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    script, name = _read_script(schema), PREFIX + secrets.token_hex(8)
+    url = server._replace(schema=name)
+    try:
+        with _created(server, name):
+            with closing(Connection(url, "test", dbname=name)) as connection:
+                _run_script(connection, script, schema)
+            with closing(ScratchDatabase(url)) as database:
+                database.read_catalog(schema)
+                try:
+                    yield database
+                except Exception:
+                    # Any other error is a consequence of this one
+                    database.raise_if_misused()
+                    raise
+                database.raise_if_misused()
+    except psycopg.Error as error:
+        raise user_error(server, error) from error
+
+
+class ScratchDatabase(Connection):
+    """The only connection to a scratch database.
+
+    Attributes:
+        url: its schema, for raytx's tables, has the name of the database.
+        handler: names the latest handler call, for the error if it ends the transaction.
+        case: counts the calls of `restore`.
+    """
+
+    def __init__(self, url: DatabaseUrl) -> None:
+        self.url, self.handler, self.case = url, "a handler", 0
+        self._in_batch = self._misused = False
+        super().__init__(url, "test", dbname=url.schema)
+
+    def script(self, statements: str) -> None:
+        """Run statements, with a savepoint in place of the transaction of an `AppTransaction`."""
+        if begin := _BEGIN.match(statements):
+            mode = "SET TRANSACTION READ ONLY" if begin[1] == READ_ONLY else ""
+            statements = f"{_SAVEPOINT}; {mode}{statements[begin.end() :]}"
+            self._in_batch = True
+        elif statements.startswith(ROLLBACK):
+            undo = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}" if self._in_batch else ""
+            statements, self._in_batch = undo + statements.removeprefix(ROLLBACK), False
+        elif statements == "COMMIT" and self._in_batch:
+            statements, self._in_batch = f"RELEASE {_SAVEPOINT}", False
+        super().script(statements)
+
+    def close(self) -> None:
+        """Close the connection, as `AppTransaction` does after a handler has misused it."""
+        status = self.driver.info.transaction_status
+        if self._in_batch and status in (TransactionStatus.IDLE, TransactionStatus.ACTIVE):
+            self._misused = True
+        super().close()
+
+    def raise_if_misused(self) -> None:
+        """Raise if a handler has ended the transaction, which holds all data of the test case."""
+        if self._misused:
+            raise DefiniteError(
+                ErrorCode.SERVICE_ERROR,
+                f"{self.handler} ended the database transaction or left a statement running: "
+                "return to keep the changes, raise to undo them, and read streams to the end",
+            ) from None
+
+    def read_catalog(self, schema: Path) -> None:
+        """Find the app's tables and sequences, before raytx creates its own."""
+        self._tables = {oid: _Table(*rest) for oid, *rest in self._query(_TABLES)}
+        if not self._tables:
+            raise _schema_error(
+                schema, "it creates no table: add the app's CREATE TABLE statements"
+            )
+        self._sequences = [name for (name,) in self._query(_SEQUENCES)]
+        self._sources: dict[_Column, _Column] = {
+            (table, column): (source, name)
+            for table, column, source, name in self._query(_GENERATED_COLUMNS)
+        }
+        self.save()
+
+    def save(self) -> None:
+        """Commit, and make the current contents the starting point of every test case."""
+        self.driver.commit()
+        self._positions = [
+            [name, *self._query(f"SELECT last_value, is_called FROM {name}")[0]]
+            for name in self._sequences
+        ]
+        self._saved_values = {
+            (table, column, repr(value))
+            for table, row in self._all_rows()
+            for column, value in row.items()
+            if (table, column) in self._sources
+        }
+        self.script(f"BEGIN; {IDLE_TIMEOUT}")
+
+    def restore(self) -> None:
+        """Return to the saved contents, and begin the transaction of the next test case."""
+        self.driver.rollback()
+        self.case += 1
+        # A rollback does not reset sequences
+        for position in self._positions:
+            self.rows("SELECT setval(?::text::regclass, ?::bigint, ?)", position)
+        self.script(f"BEGIN; {IDLE_TIMEOUT}")
+
+    def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+        """Call a query or an audit with a read-only connection."""
+        transaction = AppTransaction(self, timeouts, IDLE_TIMEOUT, mode=READ_ONLY)
+        try:
+            return transaction.call(query, *arguments)
+        finally:
+            transaction.rollback()
+
+    def service_tables(self, journal: Journal) -> MemoryServiceTables:
+        """Open a ledger in memory whose batches also write to this database."""
+        return _LedgerInMemory(journal, self)
+
+    def cells(self, ignored: Collection[str]) -> dict[str, bytes]:
+        """Return the contents of the app's tables, with keys such as `stock[sku='lamp'].held`.
+
+        Rows without a stable primary key are counted by their contents instead.
+
+        Args:
+            ignored: columns to leave out, as `table.column`.
+        """
+        cells: dict[str, Any] = {}
+        counted: Counter[str] = Counter()
+        for oid, stored in self._all_rows():
+            name, _, key = self._tables[oid]
+            row = {
+                column: GENERATED if self._is_generated((oid, column), value) else value
+                for column, value in stored.items()
+                if f"{name}.{column}" not in ignored
+            }
+            if key and all(row.get(column, GENERATED) != GENERATED for column in key):
+                label = _label(name, {column: row.pop(column) for column in key})
+                cells |= {f"{label}.{column}": value for column, value in row.items()}
+                if not row:
+                    counted[label] += 1
+            else:
+                counted[_label(name, row)] += 1
+        cells |= {label: {"rows": count} for label, count in counted.items()}
+        return {label: encode_plain(value) for label, value in cells.items()}
+
+    def _is_generated(self, column: _Column, value: Any) -> bool:
+        source = self._sources.get(column)
+        if source is None or value is None:
+            return False
+        return (*source, repr(value)) not in self._saved_values
+
+    def _all_rows(self) -> Iterator[tuple[int, dict[str, Any]]]:
+        query = " UNION ALL ".join(
+            f"SELECT {oid}, row_to_json(t.*)::text FROM {table.sql} t"
+            for oid, table in self._tables.items()
+        )
+        for oid, text in self._query(query):
+            yield oid, json.loads(text, parse_int=_number, parse_float=_number)
+
+    def _query(self, query: str) -> list[Any]:
+        """Run a query verbatim; `rows` would take a question mark in a name for a parameter."""
+        return self.driver.execute(query.encode(), prepare=False).fetchall()
+
+
+class _LedgerInMemory(MemoryServiceTables):
+    """The contract check's counterpart of `AppTables`: a journal is cheap to copy."""
+
+    _transaction: AppTransaction | None = None
+
+    def __init__(self, journal: Journal, database: ScratchDatabase) -> None:
+        super().__init__(journal)
+        self._database, self.read = database, database.read
+
+    def transaction(self, timeouts: Timeouts) -> AppTransaction:
+        if self._transaction is None:
+            self._transaction = AppTransaction(self._database, timeouts, IDLE_TIMEOUT)
+        return self._transaction
+
+    def commit(self) -> None:
+        transaction, self._transaction = self._transaction, None
+        if transaction is not None:
+            transaction.finish(IDLE_TIMEOUT)
+            self._database.script("COMMIT")
+        super().commit()
+
+    def rollback(self) -> None:
+        transaction, self._transaction = self._transaction, None
+        if transaction is not None:
+            transaction.rollback()
+        super().rollback()
+
+
+def drop_scratch(server: DatabaseUrl, statement: str) -> None:
+    """Run a DROP on a new connection: an interrupt may have left the others in any state."""
+    try:
+        with closing(Connection(server, "test")) as connection:
+            connection.script(statement)
+    except psycopg.Error as error:
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"{server.text}: {describe(error)}; remove the scratch data with {statement}",
+        ) from error
+
+
+@contextmanager
+def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
+    with closing(Connection(server, "test", application_name=name)) as connection:
+        if not connection.value(
+            "SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user"
+        ):
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"--postgres: {server.text}: the role may not create a scratch database: "
+                "give it CREATEDB, or name another server",
+            )
+        # A run that was killed could not drop its database
+        for (abandoned,) in connection.rows(_ABANDONED):
+            with suppress(psycopg.errors.ObjectInUse):
+                connection.script(f"DROP DATABASE IF EXISTS {abandoned}")
+        try:
+            connection.script(f"CREATE DATABASE {name} TEMPLATE template0")
+            yield
+        finally:
+            drop_scratch(server, f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
+
+
+def _read_script(schema: Path) -> str:
+    try:
+        return _RESTRICT.sub("", schema.read_text("utf-8-sig"))
+    except OSError as error:
+        raise _schema_error(schema, f"it cannot be read: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise _schema_error(schema, "it is not UTF-8 text: name a file of SQL statements") from None
+
+
+def _run_script(connection: Connection, script: str, schema: Path) -> None:
+    # The file gets the role's settings, as handlers do
+    connection.script("RESET ALL")
+    try:
+        connection.script(script)
+        connection.driver.commit()
+    except psycopg.Error as error:
+        if may_pass(error):
+            raise
+        problem = describe(error)
+        if position := error.diag.statement_position:
+            line = script.count("\n", 0, int(position) - 1) + 1
+            problem = f"line {line}: {problem}"
+        if re.search(r"^\\", script, re.MULTILINE):
+            problem += "; psql commands and COPY data are not supported: use pg_dump --inserts"
+        raise _schema_error(schema, problem) from None
+
+
+def _schema_error(schema: Path, problem: str) -> DefiniteError:
+    return DefiniteError(ErrorCode.CONFIG, f"--schema {schema}: {problem}")
+
+
+def _label(table: str, values: dict[str, Any]) -> str:
+    return f"{table}[{', '.join(f'{column}={value!r}' for column, value in values.items())}]"
+
+
+def _number(text: str) -> int | str:
+    """Parse a number exactly and without its scale, so that 10.00 equals 10."""
+    digits = f"{Decimal(text):f}"
+    digits = digits.rstrip("0").removesuffix(".") if "." in digits else digits
+    return int(digits) if re.fullmatch(r"-?\d{1,18}", digits) else digits
