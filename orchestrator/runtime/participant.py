@@ -21,7 +21,7 @@ NOT_ON_A_DIRECTORY = (
 )
 NOT_IN_MEMORY = (
     "it cannot run in memory: test it with raytx.testing.SqlServiceBench(service, url), and its "
-    "saga with `raytx load --workload MODULE:SAGA --data postgresql://...`"
+    "saga with `raytx test MODULE:SAGA --postgres URL --schema FILE`"
 )
 
 

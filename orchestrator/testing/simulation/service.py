@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import msgspec
 
@@ -17,7 +17,10 @@ from raytx.actors.runtime.async_calls import (
     CallThread,
     undoes_unknown,
 )
-from raytx.actors.runtime.operation import BoundService, Call, NotYet, Operation, Refused
+from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.local import operations_of, runner_of
+from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of
@@ -308,6 +311,15 @@ class _Process(ServiceProcess):
     def open_store(self, spec: ParticipantSpec) -> Store:
         return Store(self._cluster.stores.open_service(spec.name))
 
+    def make_runner(
+        self,
+        spec: ParticipantSpec,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider,
+    ) -> BatchRunner:
+        return runner_of(self._cluster.app.by_service[spec.name], operations, store, provider)
+
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
         """Have none: a simulated process never ends within a handler."""
 
@@ -534,7 +546,7 @@ def _loop() -> VirtualTimeLoop:
 
 @lru_cache(maxsize=256)
 def _operations(app: App, service: str) -> Mapping[str, Operation]:
-    operations = cast("BoundService", app.by_service[service]).bound
+    operations = operations_of(app.by_service[service])
     return {name: _simulated(one) if one.asks else one for name, one in operations.items()}
 
 

@@ -176,6 +176,7 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
         app: services and sagas.
         on_disk: whether to use real databases on simulated disks instead of journals in memory.
     """
+    refuse_own_tables(app.services, NOT_IN_MEMORY)
     initial: InitialState = empty_journals(app)
     if on_disk:
         # Needs APSW, which only the extra `test` installs.
@@ -187,7 +188,6 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
 
 def _opened(initial: InitialState) -> InitialState:
     app = initial.app
-    refuse_own_tables(app.services, NOT_IN_MEMORY)
     # Leaves the watermark unset: once set, it would rise too slowly for a schedule's retention
     cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
     # A run of its own, since the processes of every schedule have the same names as these
