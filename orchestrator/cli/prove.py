@@ -98,8 +98,7 @@ def prove(
 
     Example: raytx test shop.orders:place_order --seeds 5000
     """
-    from raytx.orchestrator.testing.report import render, to_json  # noqa: PLC0415
-    from raytx.orchestrator.testing.run_all import Plan  # noqa: PLC0415
+    from raytx.orchestrator.testing.run_all import Plan, render, to_json  # noqa: PLC0415
 
     with report_errors(as_json=as_json), interrupted_by_sigterm():
         plan = Plan(
@@ -127,8 +126,7 @@ def prove(
 
 def _run(plan: Plan) -> Results:
     """Run the plan, and show its progress on stderr."""
-    from raytx.orchestrator.testing.report import progress_line  # noqa: PLC0415
-    from raytx.orchestrator.testing.run_all import run_all  # noqa: PLC0415
+    from raytx.orchestrator.testing.run_all import progress_line, run_all  # noqa: PLC0415
 
     err = Console(emoji=False, stderr=True)
     seeds = f"seeds {plan.first_seed} to {plan.first_seed + plan.seeds - 1}"

@@ -31,14 +31,15 @@ from raytx.orchestrator.testing.contract.harness import (
     SideEffectCheck,
     transaction_id,
 )
-from raytx.orchestrator.testing.contract.random_runs import ConflictingRequests, run_random_case
 from raytx.orchestrator.testing.contract.report import ContractReport, Rule, Verdicts
 from raytx.orchestrator.testing.contract.rules import (
     PAIRED,
     SINGLE,
     SINGLE_PREPARED,
+    ConflictingRequests,
     check_query,
     first_answer,
+    run_random_case,
     sample_queries,
 )
 from raytx.orchestrator.values.codec import check_unchanged
