@@ -166,7 +166,8 @@ class PostgresStores(SqlStores):
         def audit(_state: object, rows: Iterable[LedgerRow], *, purged: bool) -> ServiceAudit:
             # The ledger is read first: the audit gets the same connection, with other settings
             ledger = iter(list(rows))
-            return database.read(Timeouts(0, 0), partial(service.audit, purged=purged), ledger)
+            check: Callable[..., ServiceAudit] = partial(service.audit, purged=purged)
+            return database.read(Timeouts(0, 0), check, ledger)
 
         return StoreReader(self._read(name), audit)
 
