@@ -61,17 +61,7 @@ class StoredAccounts:
     def hold(
         self, state: State, name: str, amount_minor: int, currency: str = ""
     ) -> Refused | None:
-        """Hold money of an account, so that no other transaction can spend it.
-
-        Args:
-            state: the service's state.
-            name: the account's id.
-            amount_minor: how much.
-            currency: of the amount; "" where accounts have none.
-
-        Returns:
-            None, or why the account cannot pay.
-        """
+        """Reserve money, or return why the account cannot pay; `currency` is "" if it has none."""
         key = f"account/{name}"
         account: Any = state.get(key)
         refusal = self.check_usable(account, name, currency)
@@ -114,12 +104,7 @@ class StoredAccounts:
         return None
 
     def prepare_deposit(self, state: State, accounts: Mapping[str, Any]) -> None:
-        """Write the accounts of a deposit, new ones without money, so that its commit cannot fail.
-
-        Args:
-            state: the service's state.
-            accounts: by id, as they are stored or new.
-        """
+        """Write the accounts of a deposit, new ones empty, so that its commit cannot fail."""
         for name, account in accounts.items():
             account[self.open_deposits] += 1
             state[f"account/{name}"] = account
@@ -152,18 +137,16 @@ class StoredAccounts:
 
 
 def refuse_currency(name: str, have: str, asked: str) -> Refused:
-    """Refuse an amount in another currency than that of the account."""
     return Refused(
         RefusalCode.CURRENCY_MISMATCH, f"account {name} is in {have}, the amount in {asked}"
     )
 
 
 class AuditChecks:
-    """Compares the figures of one service, and collects violations for a person to read.
+    """Compares the totals of one service, and collects violations.
 
-    Args:
-        purged: whether ledger rows older than the retention period are gone, so that the rows that
-            are left may account for less than the state, never for more.
+    If old ledger rows were `purged`, the remaining ones may account for less than the state, but
+    never for more.
     """
 
     def __init__(self, *, purged: bool) -> None:
@@ -172,13 +155,11 @@ class AuditChecks:
         self._count = 0
 
     def add(self, text: str) -> None:
-        """Add a violation."""
         self._count += 1
         if self._count <= VIOLATIONS_MAX:
             self._texts.append(text)
 
     def equal(self, where: str, what: str, left: int, right: int) -> None:
-        """Check that both sides are the same number."""
         if left != right:
             self.add(f"{where}: {what}: {left} is not {right}")
 
@@ -200,18 +181,10 @@ class AuditChecks:
 
 
 class LedgerSums:
-    """What the ledger rows of a service add up to, computed from requests, not from results.
+    """Totals of a service's ledger rows, by operation.
 
-    So an audit notices a wrong result.
-
-    Args:
-        rows: the ledger, read once.
-        amounts: by operation, a function that lists the amounts of a row by account or SKU.
-
-    Attributes:
-        prepared: sums over the rows that are PREPARED, by operation.
-        committed: sums over the rows that are COMMITTED, by operation.
-        rows: how many rows there are, by operation and state.
+    They are computed from requests, so that an audit notices a wrong result. `amounts` has, for
+    each operation, a function that lists a row's amounts by account or SKU.
     """
 
     def __init__(

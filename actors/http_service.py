@@ -83,7 +83,7 @@ class HttpService(Service):
                 ErrorCode.CONFIG, f"service {name!r} needs httpx2: pip install 'raytx[http]'"
             )
         if not (isinstance(url, str) and re.fullmatch(r"[!-~]+", url) and is_http_url(url)):
-            raise _wrong(name, "url", "must begin with https:// or http:// and a host")
+            raise _argument_error(name, "url", "must begin with https:// or http:// and a host")
         configured_proxy()
         variable = f"RAYTX_{name.upper()}_SECRET"
         limit_ms = call_ms_max_of(self)
@@ -94,9 +94,11 @@ class HttpService(Service):
         )
         prepared, performed = _models(name, operations), _models(name, after_commit)
         if both := prepared.keys() & performed.keys():
-            raise _wrong(name, "operations", f"has {min(both)!r}, which after_commit has too")
+            raise _argument_error(
+                name, "operations", f"has {min(both)!r}, which after_commit has too"
+            )
         if not prepared and not performed:
-            raise _wrong(name, "operations", "must name at least one")
+            raise _argument_error(name, "operations", "must name at least one")
         # Not an attribute of its own: what a service keeps outside its state is a mistake elsewhere
         self._bound = {
             **self._bound,
@@ -109,20 +111,12 @@ class HttpService(Service):
 
 
 class _Models(NamedTuple):
-    """The models of an operation."""
-
     request: type[BaseModel]
     result: type[BaseModel]
 
 
 class _Participant:
-    """Sends the messages of a service, and reads the answers.
-
-    Args:
-        signer: None if they are not signed.
-        variable: the environment variable of the secret, for messages.
-        connections: to the participant.
-    """
+    """Sends a service's messages and reads the answers; `variable` names the secret in errors."""
 
     def __init__(self, *, signer: Signer | None, variable: str, connections: Connections) -> None:
         self._signer, self._variable, self._connections = signer, variable, connections
@@ -260,11 +254,13 @@ def _models(
 ) -> dict[str, _Models]:
     """Check what a service declares; without models, requests and results are JSON objects."""
     if isinstance(declared, str):
-        raise _wrong(service, "operations", f"must be a list of names: write [{declared!r}]")
+        raise _argument_error(
+            service, "operations", f"must be a list of names: write [{declared!r}]"
+        )
     found = {}
     for name in declared:
         if not isinstance(name, str) or not NAME.fullmatch(name):
-            raise _wrong(
+            raise _argument_error(
                 service,
                 "operations",
                 f"has {name!r}: a name has lower-case letters, digits and _, at most 64",
@@ -275,7 +271,7 @@ def _models(
             or len(models) != len(_Models._fields)
             or not all(isinstance(one, type) and issubclass(one, BaseModel) for one in models)
         ):
-            raise _wrong(
+            raise _argument_error(
                 service,
                 "operations",
                 f"must have two pydantic models for {name!r}: (request, result)",
@@ -317,7 +313,7 @@ def _to_json(model: BaseModel | None) -> Any:
     return json_form(model, reveal_secrets=True)
 
 
-def _wrong(service: str, argument: str, problem: str) -> DefiniteError:
+def _argument_error(service: str, argument: str, problem: str) -> DefiniteError:
     return DefiniteError(
         ErrorCode.SERVICE_DEFINITION, f"HttpService {service!r}: {argument} {problem}"
     )

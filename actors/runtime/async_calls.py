@@ -1,4 +1,8 @@
-"""Runs the calls of a service to the outside: its `ask_x` methods and `async def` handlers."""
+"""Runs a service's external calls: its `ask_x` methods and `async def` handlers.
+
+`AsyncCalls` makes the calls on a `CallThread`. `OutsideCalls`, which is pure, tracks the messages
+that wait for each call and decides when another call starts.
+"""
 
 from __future__ import annotations
 
@@ -43,28 +47,24 @@ CALLS_AT_ONCE_MAX = 256
 # After this time a sender gets a report that its message is being worked on
 REPORT_AFTER_MS = 250
 
-# A loop that has no turn for so long is blocked
-TURN_S_MAX = 0.2
+# A loop that does not respond within this time is blocked
+RESPONSE_S_MAX = 0.2
 # How long `close` waits for the thread
 CLOSE_S_MAX = 2.0
 
 
 class AsyncCalls:
-    """Runs calls to the outside; used from one event loop.
+    """Runs external calls; used from one event loop.
 
     Args:
-        service: the service's name, for logs.
-        operations: its operations by name.
-        resume: gets messages to handle again, with an answer, or without one if a rollback came
-            first.
-        reply: gets the replies to messages whose call has failed; nothing was written for them.
-        failed: gets what `resume` or `reply` raised.
-        thread: runs the app's coroutines.
-        provider: learns whether the `async def` handlers reach the provider.
-        at_once_max: how many calls run at once; the others wait for their turn. Prepares and
-            performs that are `async def` get three quarters of the turns.
-        confirm: returns only if this process still owns the store; None where no successor can
-            run beside it.
+        resume: receives messages to handle again: with an answer, or without one if a rollback
+            came first.
+        reply: receives the replies to messages whose call failed; nothing was written for them.
+        failed: receives exceptions from `resume` and `reply`.
+        at_once_max: the number of concurrency slots. Prepares and performs that are `async def`
+            get at most three quarters of them.
+        confirm: returns only if this process still owns the store; None if no successor can run
+            at the same time.
     """
 
     def __init__(
@@ -83,9 +83,9 @@ class AsyncCalls:
         self._service, self._operations = service, operations
         self._resume, self._reply, self._crashed = resume, reply, failed
         self._thread, self._provider, self._confirm = thread, provider, confirm
-        self._turns = asyncio.Semaphore(at_once_max)
-        # Commits and rollbacks get a turn where the provider lets all new work hang
-        self._new_turns = asyncio.Semaphore(max(1, at_once_max * 3 // 4))
+        self._slots = asyncio.Semaphore(at_once_max)
+        # Commits and rollbacks still get a slot if all new work hangs at the provider
+        self._new_slots = asyncio.Semaphore(max(1, at_once_max * 3 // 4))
         self._calls = OutsideCalls()
         self._running: dict[Key, set[asyncio.Task[None]]] = {}
         # When the last request of a prepare must have arrived, on the loop's clock
@@ -126,15 +126,12 @@ class AsyncCalls:
                 self._resume(waiting)
 
     def reports(self) -> list[Report]:
-        """Reports for messages that have waited for a while."""
         return self._calls.reports(_now_ms()) if self._calls else []
 
     def tasks(self) -> list[asyncio.Task[None]]:
-        """The tasks that make the calls."""
         return [task for running in self._running.values() for task in running]
 
     async def close(self) -> None:
-        """Cancel all calls."""
         tasks = self.tasks()
         for task in tasks:
             task.cancel()
@@ -159,7 +156,7 @@ class AsyncCalls:
             if undoes_unknown(command, result):
                 found = await self._undo_unknown(key, operation, command, run)
             else:
-                found = await self._run_in_turn(operation, command, run)
+                found = await self._run_in_slot(operation, command, run)
         except BaseException as error:
             # Raised by the app's code: the attempt counts as a failure that may pass
             if isinstance(error, asyncio.CancelledError):
@@ -187,12 +184,12 @@ class AsyncCalls:
         self._cancel(key)
         self._resume(self._calls.answered(key, found))
 
-    async def _run_in_turn(
+    async def _run_in_slot(
         self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
     ) -> Any:
         begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
-        waits = self._turns.locked() or (begins and self._new_turns.locked())
-        async with self._new_turns if begins else nullcontext(), self._turns:
+        waits = self._slots.locked() or (begins and self._new_slots.locked())
+        async with self._new_slots if begins else nullcontext(), self._slots:
             # A successor may have undone the step meanwhile, and would not do so again
             if waits and self._confirm and operation.calls_outside and command.kind is Kind.PREPARE:
                 await self._confirm()
@@ -201,7 +198,7 @@ class AsyncCalls:
     async def _run(
         self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
     ) -> Any:
-        """Make a call that has its turn: the wait for the turn is no part of its time."""
+        """Make a call that has a slot; the wait for the slot does not count towards its timeout."""
         try:
             async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
                 return await self._thread.run(run)
@@ -229,13 +226,13 @@ class AsyncCalls:
         """
         time_s = asyncio.get_running_loop().time
         settled_s = self._settled_s.setdefault(key, time_s() + operation.call_ms_max / 1_000)
-        async with self._turns:
+        async with self._slots:
             is_final = time_s() >= settled_s
             found = await self._run(operation, command, run)
         if is_final:
             return found
         await asyncio.sleep(settled_s - time_s())
-        async with self._turns:
+        async with self._slots:
             return await self._run(operation, command, run)
 
     def _failed(self, key: Key, command: Command, error: BaseException, known: str) -> None:
@@ -265,7 +262,7 @@ class AsyncCalls:
 
 
 class _TooLongError(TimeoutError):
-    """A call has taken longer than it may."""
+    """A call exceeded `call_ms_max`."""
 
 
 def _now_ms() -> int:
@@ -311,8 +308,8 @@ class _Pending:
 class OutsideCalls:
     """The calls that are running, and the messages that wait for them.
 
-    A repeated message joins the call for its (transaction, step). If that has taken longer than
-    `CALL_AGAIN_MS`, the repeat starts a second call with the same request, and the first good
+    A retried message joins the call for its (transaction, step). If that has taken longer than
+    `CALL_AGAIN_MS`, the retry starts a second call with the same request, and the first good
     answer counts. There is no second call while an unknown effect is undone, since that has a wait
     in it. All times are monotonic, in ms.
     """
@@ -327,7 +324,6 @@ class OutsideCalls:
         return key in self._pending
 
     def command(self, key: Key) -> Command | None:
-        """The message of this step for which a call is running."""
         pending = self._pending.get(key)
         return pending.command if pending else None
 
@@ -343,16 +339,11 @@ class OutsideCalls:
         return running is not None and _is_later(command, running)
 
     def waiting(self, key: Key) -> list[Work]:
-        """The messages that wait for this step's answer, in the order of arrival."""
         pending = self._pending.get(key)
         return pending.waiting if pending else []
 
     def join(self, work: Work, now_ms: int) -> Command | None:
-        """Let a message wait for its answer.
-
-        Returns:
-            The message to make a call for, None if no call has to start.
-        """
+        """Queue a message for its answer; return the message to make a call for, if one is due."""
         command = work.call or work.command
         key = (command.transaction, command.step)
         pending = self._pending.get(key)
@@ -403,11 +394,7 @@ class OutsideCalls:
         return works
 
     def failed(self, key: Key) -> list[Work]:
-        """Note that a call has failed.
-
-        Returns:
-            The messages that waited for it; none while another call for the step is running.
-        """
+        """Record a failed call; return the waiting messages unless another call is running."""
         pending = self._pending.get(key)
         if pending is None:
             return []
@@ -421,7 +408,7 @@ class OutsideCalls:
         return waiting
 
     def reports(self, now_ms: int) -> list[Report]:
-        """Reports for messages that have waited for a while, one for each message."""
+        """Return one progress report for each message that has waited `REPORT_AFTER_MS`."""
         reports = []
         for pending in self._pending.values():
             due = sum(now_ms - since_ms >= REPORT_AFTER_MS for since_ms in pending.since_ms)
@@ -433,7 +420,7 @@ class OutsideCalls:
 
 
 def undoes_unknown(command: Command, result: object) -> bool:
-    """Whether this call undoes a prepare of which nobody knows what it has done outside."""
+    """Whether this call rolls back a prepare whose external effect is unknown."""
     return command.kind is Kind.ROLLBACK and result is None
 
 
@@ -473,9 +460,6 @@ class CallThread:
     """Runs coroutines of the app; a library that blocks holds up these calls and nothing else.
 
     The thread starts with the first call. A call runs in a copy of its caller's context.
-
-    Args:
-        name: the thread's.
     """
 
     def __init__(self, name: str) -> None:
@@ -492,7 +476,7 @@ class CallThread:
         return thread.ident or 0 if thread else 0
 
     def progress(self) -> object:
-        """For the watchdog: None while the loop takes turns, otherwise what it is waited for."""
+        """For the watchdog: None while the loop is responsive, otherwise the pending probe."""
         return self._probe.progress() if self._probe else None
 
     async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
@@ -516,12 +500,12 @@ class CallThread:
             del error
 
     async def blocked_at(self) -> str:
-        """File and line at which a library blocks the loop; "" if the loop takes turns."""
+        """Return the file and line at which a library blocks the loop; "" if none does."""
         if self._loop is None or self._thread is None:
             return ""
         turn = asyncio.run_coroutine_threadsafe(asyncio.sleep(0), self._loop)
         try:
-            await asyncio.wait_for(asyncio.wrap_future(turn), TURN_S_MAX)
+            await asyncio.wait_for(asyncio.wrap_future(turn), RESPONSE_S_MAX)
         except TimeoutError:
             frame = sys._current_frames().get(self._thread.ident or 0)  # noqa: SLF001 - the documented way to another thread's frames
             if frame is not None:
@@ -567,5 +551,4 @@ class CallsOnSameLoop(CallThread):
         super().__init__("")
 
     async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        """Return what the coroutine returns."""
         return await call()

@@ -80,7 +80,7 @@ class Work(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """The reply to a message, None where a call to the outside must be made first."""
+    """The reply to a message, None where an external call must be made first."""
 
     work: Work
     reply: Reply | None
@@ -89,20 +89,13 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 def run_batch(
     runner: BatchRunner, store: Store, works: Sequence[Work], retention: Retention, now_ms: int
 ) -> list[Outcome]:
-    """Run a batch, also where the disk is full.
+    """Run a batch, even if the disk is full.
 
-    On a full disk the batch runs again in the space that is reserved for it: commits and rollbacks
-    are done, new work is refused.
-
-    Args:
-        runner: of the service.
-        store: the runner's store.
-        works: see `BatchRunner.run`.
-        retention: see `BatchRunner.run`.
-        now_ms: wall clock, Unix ms.
+    On a full disk, the batch runs again in reserved space: commits and rollbacks proceed, and new
+    work is refused.
 
     Raises:
-        StoreError: outcome unknown, or the reserved space is used up; this process must end.
+        StoreError: the outcome is unknown, or the reserved space is used up; the process must exit.
         SupersededError, DefiniteError: see `BatchRunner.run`.
     """
     admitting = store.tables.has_room(now_ms)
@@ -119,16 +112,7 @@ def run_batch(
 class BatchRunner:
     """Runs the batches of one service; used from one thread.
 
-    Args:
-        service: the service's name, for messages.
-        operations: its operations by name.
-        store: its open store.
-        provider: says whether the provider answers that `async def` handlers call.
-
-    Attributes:
-        fence: the highest epochs seen.
-        batch_max: how many messages a batch should have at most.
-        quarantine: set by the actor if the service has crashed before.
+    The actor sets `quarantine` if the service has crashed before.
     """
 
     batch_max = BATCH_MAX
@@ -158,23 +142,15 @@ class BatchRunner:
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Outcome]:
-        """Handle a batch of messages; what the replies say is durable when this returns.
+        """Handle a batch, and return an outcome for each message once its effects are durable.
 
-        Args:
-            works: the messages. Commits and rollbacks run first; messages of one (transaction,
-                step) keep their order.
-            retention: the latest one known.
-            now_ms: wall clock, Unix ms.
-            admitting: whether the disk has room for new work. Otherwise prepares are refused, and
-                performs are to be sent again.
-
-        Returns:
-            An outcome for each message, in any order.
+        Commits and rollbacks run first; messages of one step keep their order. `now_ms` is Unix
+        time. Without `admitting`, the disk is full: prepares are refused and performs retried.
 
         Raises:
             SupersededError: another process owns the store; nothing was done.
             DefiniteError: E_STORE_REFUSED: the store is damaged; nothing was done.
-            StoreError: outcome unknown; this process must end without replying.
+            StoreError: the outcome is unknown; the process must exit without replying.
         """
         self._store.begin()
         try:
@@ -266,7 +242,7 @@ class BatchRunner:
         except (StoreError, SupersededError):
             raise
         except RefusedRequest as error:
-            # Its result cannot be stored, and a repeat would have the same
+            # Its result cannot be stored, and a retry would have the same
             return self._refuse(command, batch, *error.args)
         except RaytxError as error:
             # Raised by a handler on purpose, so a traceback would say nothing more
@@ -324,7 +300,7 @@ class BatchRunner:
         return batch.vote(command, row)
 
     def _prepare_again(self, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
-        """Prepare a step for which a call to the outside may have been made."""
+        """Prepare a step for which an external call may have been made."""
         assert row is not None
         self._calling_operation_of(row)
         return self._prepare(work, row, batch)
@@ -514,16 +490,10 @@ class _NoOperationError(Exception):
 
 
 def read_request(operation: Operation, command: Command, *, accepted: bool) -> BaseModel:
-    """Decode the request of a prepare or perform.
+    """Decode the request of a prepare or perform; raises `RefusedRequest` if it is invalid.
 
-    Args:
-        operation: the command's operation.
-        command: a prepare or perform.
-        accepted: whether `ask_x` may have been called with this request: a field that had to be in
-            the future then may be in the past now.
-
-    Raises:
-        RefusedRequest: it is invalid; the message names the field.
+    `accepted` means that `ask_x` may already have been called with this request. A field that had
+    to be in the future then may be in the past now.
     """
     read = operation.read_stored_request if accepted else operation.read_request
     try:
@@ -538,25 +508,16 @@ def read_request(operation: Operation, command: Command, *, accepted: bool) -> B
 
 
 async def call_outside(operation: Operation, command: Command, result: bytes | None) -> Any:
-    """Decode the request and the prepare's result, and call `ask_x` or the `async def` handler.
-
-    Raises:
-        RefusedRequest: the request no longer fits its model.
-    """
+    """Make the external call; raises `RefusedRequest` if the request no longer fits its model."""
     request = read_request(operation, command, accepted=True)
     returned = None if result is None else operation.read_result(result)
     return await operation.call_external(command, request, returned)
 
 
 class _Batch:
-    """Ledger rows and state, with what the batch has changed so far.
+    """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
 
-    Attributes:
-        loaded: the rows as they are stored.
-        changed: new and changed rows.
-        waiting: by row, the message that waits for a call, with what is known about that call.
-        state: of the service.
-        now_ms: Unix ms.
+    `waiting` has, for each step, the message that waits for an external call.
     """
 
     __slots__ = ("changed", "loaded", "now_ms", "state", "waiting")
@@ -626,7 +587,6 @@ def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]
 
 
 def _with_call(outcome: Outcome, waiting: Mapping[Key, Work]) -> Outcome:
-    """Add what is known about the call to a message that waits for it."""
     command, peer = outcome.work.command, outcome.work.peer
     found = waiting.get((command.transaction, command.step))
     if outcome.reply is not None or found is None or found.command.kind is not command.kind:

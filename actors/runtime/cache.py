@@ -1,4 +1,4 @@
-"""Bounded caches: values used recently, and ids that are certainly not stored."""
+"""Saves reads from the store: bounded caches, and guesses of the keys that a batch will read."""
 
 from __future__ import annotations
 
@@ -24,16 +24,11 @@ _DEPTH_MAX = 8
 
 
 class LruCache(Generic[K, V]):
-    """A cache of the values used last, in two generations.
+    """A cache of recently used values, in two generations.
 
-    A value that is used moves to the young generation. When that is full, the old one is dropped
-    and the young one takes its place. This is faster than to move an entry at each use.
-
-    Args:
-        entries_max: the most entries; at least the half of them used last are kept.
-
-    Attributes:
-        young: the young generation, to read: most values that are wanted are in it.
+    A value that is used moves to the young generation. When that is full, it replaces the old one.
+    This is faster than reordering entries on each use. At least the most recent half of
+    `entries_max` is kept. Hot paths may read `young` directly.
     """
 
     __slots__ = ("_half", "_old", "young")
@@ -47,7 +42,6 @@ class LruCache(Generic[K, V]):
         return len(self.young) + len(self._old)
 
     def get(self, key: K, default: V) -> V:
-        """The value, or the default."""
         value: V = self.young.get(key, _NOTHING)
         if value is _NOTHING:
             value = self._old.pop(key, _NOTHING)
@@ -57,12 +51,11 @@ class LruCache(Generic[K, V]):
         return value
 
     def peek(self, key: K, default: V) -> V:
-        """The value, or the default; this does not count as a use."""
+        """Like `get`, but does not count as a use."""
         value: V = self.young.get(key, _NOTHING)
         return self._old.get(key, default) if value is _NOTHING else value
 
     def put(self, key: K, value: V) -> None:
-        """Add or replace a value."""
         if len(self.young) >= self._half and key not in self.young:
             self._old, self.young = self.young, {}
         if self._old:
@@ -70,7 +63,6 @@ class LruCache(Generic[K, V]):
         self.young[key] = value
 
     def update(self, values: Mapping[K, V]) -> None:
-        """Add or replace many values at once."""
         if len(self.young) + len(values) > self._half:
             if len(values) > self._half:
                 for key, value in values.items():
@@ -81,7 +73,6 @@ class LruCache(Generic[K, V]):
         self.young.update(values)
 
     def forget(self, key: K) -> None:
-        """Remove a value."""
         self.young.pop(key, None)
         self._old.pop(key, None)
 
@@ -89,12 +80,9 @@ class LruCache(Generic[K, V]):
 class RecentIds:
     """Knows without a query that an id is not stored.
 
-    Every stored id above a limit is in memory. Ids rise with time, so almost every new one is above
-    the limit, which rises when too many ids are in memory.
-
-    Args:
-        highest: the highest id that is stored when this object is made.
-        ids_max: the most ids in memory.
+    Every stored id above a limit is in memory; the limit starts at the highest stored id. Ids
+    increase with time, so almost every new one is above the limit, which rises when too many ids
+    are in memory.
     """
 
     __slots__ = ("_half", "_limit", "_middle", "_old", "_young")
@@ -117,7 +105,6 @@ class RecentIds:
         return identity > self._limit and identity not in self._old
 
     def stored(self, identities: Collection[str]) -> None:
-        """Add ids that have been stored."""
         limit, middle = self._limit, self._middle
         self._young.update([identity for identity in identities if identity > middle])
         self._old.update([identity for identity in identities if limit < identity <= middle])
@@ -131,10 +118,11 @@ class RecentIds:
 
 
 class KeyGuesser:
-    """Guesses for one batch.
+    """Guesses which keys a batch will read, from its encoded requests and the first cache miss.
 
-    Args:
-        requests: msgpack of each; they are read at the first miss.
+    Keys usually consist of a constant and a request field, such as `sku/85123A`. The same field of
+    the batch's other requests then gives the other keys, and one round trip reads them all. A wrong
+    guess wastes a read; a key that is not guessed is read separately.
     """
 
     def __init__(self, requests: Iterable[bytes]) -> None:

@@ -35,10 +35,8 @@ _DIE = partial(os._exit, 1)
 class Draws:
     """Random draws that are the same in every run with the same seed.
 
-    Attributes:
-        settings: the probabilities and the seed.
-        opening: how often the service's database has been opened. Draws for crashes depend on it,
-            so that a restarted service does not crash at the same attempt again.
+    Crashes also depend on `opening`, the number of times the store has been opened, so that a
+    restarted service does not crash at the same attempt again.
     """
 
     settings: FaultSettings
@@ -61,8 +59,6 @@ class Draws:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultyOperation(Operation):
-    """An operation with simulated failures."""
-
     inner: Operation
     draws: Draws
     die: Callable[[], None]
@@ -92,13 +88,11 @@ class FaultyOperation(Operation):
         return await self.inner.call_external(command, request, result)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
-        """Prepare or perform, unless a fault occurs first."""
         if not self.inner.is_async and (refused := self._fail_or_decline(command)):
             return refused
         return self.inner.start(command, state, request, answer)
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
-        """Commit or roll back, unless a fault occurs first."""
         self._fail_if_drawn(command)
         self.inner.finish(command, state, request, result)
 
@@ -118,14 +112,7 @@ class FaultyOperation(Operation):
 
 
 class FaultyService:
-    """A service's operations and messages with simulated failures.
-
-    Args:
-        bound: the service's operations.
-        settings: which failures, and how often.
-        opening: how often the service's database has been opened.
-        die: ends the process at once.
-    """
+    """A service's operations and messages with simulated failures."""
 
     def __init__(
         self,

@@ -15,13 +15,10 @@ ASK_AGAIN_MS_MAX = 60_000
 
 
 class InDoubtTracker:
-    """The prepared steps of a service, and when to ask for the decision of each.
+    """Schedules inquiries about the decisions of a service's prepared steps.
 
-    A service never rolls back a prepared step on its own: it asks, with backoff and jitter, until
-    it gets a decision. All times are monotonic, in ms.
-
-    Args:
-        after_ms: how long after its last message a prepared step is in doubt.
+    A step is in doubt `after_ms` after its last message. A service never rolls it back on its own:
+    it asks, with backoff and jitter, until it gets a decision. All times are monotonic.
     """
 
     def __init__(self, after_ms: int) -> None:
@@ -63,7 +60,6 @@ class InDoubtTracker:
         self._waiting[key] = now_ms + self._after_ms
 
     def remove(self, key: Key) -> None:
-        """Remove a step that is no longer prepared."""
         if self._waiting.pop(key, None) is None:
             self._asked.pop(key, None)
 

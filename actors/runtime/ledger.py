@@ -142,13 +142,10 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def decide(
     row: Row | None, command: Command, *, watermark_ms: int, exempt: Collection[str]
 ) -> Action:
-    """Decide what a message does.
+    """Decide what a message does, given the row of its step.
 
-    Args:
-        row: the row of its (transaction, step).
-        command: the message.
-        watermark_ms: rows of transactions that began before it may have been purged, Unix ms.
-        exempt: transactions older than the watermark of which no row was purged.
+    Rows of transactions that began before `watermark_ms` (Unix time) may have been purged, unless
+    they are `exempt`.
     """
     if row is None:
         if began_ms_of(command.transaction) < watermark_ms and command.transaction not in exempt:
@@ -193,7 +190,6 @@ def reply_for(action: Action, row: Row | None, command: Command) -> Reply:
 
 
 def vote(command: Command, row: Row) -> Reply:
-    """Reply with the vote that the row has."""
     status = _NO if row.state is _REFUSED else _YES
     result = row.result
     if result.startswith(BEGINS_EXACT):
@@ -221,7 +217,6 @@ def ack(command: Command, row: Row | None) -> Reply:
 
 
 def answer(command: Command, status: Status, code: str = "", message: str = "") -> Reply:
-    """Make any other reply to a command."""
     return Reply(
         command.transaction, command.step, command.kind, command.attempt, status, str(code), message
     )
@@ -243,12 +238,10 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
 
 
 def prepared(command: Command, result: bytes, now_ms: int) -> Row:
-    """Make the row of a prepared step."""
     return _first(command, _PREPARED, result, now_ms)
 
 
 def performed(command: Command, result: bytes, now_ms: int) -> Row:
-    """Make the row of a performed step."""
     return _first(command, RowState.DONE, result, now_ms)
 
 
@@ -276,7 +269,6 @@ def tombstone(command: Command, now_ms: int) -> Row:
 
 
 def finished(row: Row, command: Command, now_ms: int) -> Row:
-    """Make the row of a step after its commit or rollback."""
     state = _COMMITTED if command.kind is _COMMIT else _ROLLED_BACK
     attempts = row.attempts if row.attempts > command.attempt else command.attempt  # noqa: FURB136 - max() takes longer than all the rest
     return Row(
@@ -321,11 +313,7 @@ def _first(
 
 
 class Fence:
-    """The highest epoch seen of each partition; messages with a lower one are refused.
-
-    Args:
-        epochs: by partition, as they are stored.
-    """
+    """The highest epoch seen of each partition; messages with a lower one are refused."""
 
     def __init__(self, epochs: dict[int, int]) -> None:
         self.epochs = epochs
@@ -340,7 +328,6 @@ class Fence:
             self.epochs[partition] = self._raised[partition] = epoch
 
     def admits(self, partition: int, epoch: int) -> bool:
-        """Whether messages of that epoch are accepted."""
         return epoch >= self.epochs.get(partition, 0)
 
     def take_raised(self) -> dict[int, int]:
@@ -350,8 +337,6 @@ class Fence:
 
 
 class Carrier(Protocol):
-    """Anything that has a command."""
-
     @property
     def command(self) -> Command:
         """The command."""

@@ -63,15 +63,9 @@ _STATE_NAMES = [state.name for state in RowState]
 
 
 class LocalService:
-    """One process of a service, on a journal in memory.
+    """A `LocalParticipant`: one process of a service, with its ledger in a journal.
 
-    The caller decides when messages arrive and batches run; see `LocalParticipant`.
-
-    Args:
-        service: the service.
-        journal: what is durable.
-        watch: called for every call of a handler.
-        open_tables: a `SqlService` needs tables that also lend it a database connection.
+    For a `SqlService`, `open_tables` must return tables that also lend it a database connection.
     """
 
     def __init__(
@@ -98,29 +92,24 @@ class LocalService:
 
     @property
     def busy(self) -> bool:
-        """Whether messages wait for `turn`."""
         return bool(self._pending or self._failed)
 
     @property
     def values(self) -> Mapping[str, bytes]:
-        """The state: the encoded value of every key."""
         return {key: value for key, value, _ in self.tables.contents.state.values()}
 
     def query(self, name: str, request: bytes) -> bytes:
-        """Ask a query; see `LocalParticipant`."""
         return self._queries[name].reply(
             QueryState(self.store.value, self.store.sorted_keys), request
         )
 
     def arrive(self, payload: bytes) -> None:
-        """Take in an encoded `CommandBatch`."""
         batch = _COMMANDS.decode(payload)
         self._retention = self._retention.joined(batch.watermark_ms, batch.exempt)
         peer = f"{batch.sender}/{batch.incarnation}"
         self._pending.extend([Work(command, peer) for command in batch.commands])
 
     def turn(self, wall_ms: int, now_ms: int) -> list[Mail]:
-        """Handle all messages that wait as one batch."""
         works, self._pending = self._pending, []
         outcomes, self._failed = self._failed, []
         if works:
@@ -220,31 +209,23 @@ def _loop() -> VirtualTimeLoop:
 
 
 class JournalReader:
-    """A `LedgerReader` over a journal.
-
-    Args:
-        audit: `Service.audit`.
-        journal: of the service.
-    """
+    """A `LedgerReader` over a journal."""
 
     def __init__(self, audit: Callable[..., ServiceAudit], journal: Journal) -> None:
         self._audit = audit
         self._contents = ServiceContents.of(journal)
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
-        """All rows, or one transaction's, in id order."""
         for columns in self._contents.rows(transaction):
             row = ledger_row(columns)
             assert row is not None, f"the checksum of ledger row {columns[:2]} does not fit"
             yield row
 
     def states(self) -> Iterator[StepState]:
-        """The state of every step, in id order."""
         for transaction, step, operation, state, *_ in self._contents.rows():
             yield StepState(transaction, step, operation, _STATE_NAMES[state])
 
     def audit(self) -> ServiceAudit:
-        """Run the service's own audit."""
         values = {key: value for key, value, _ in sorted(self._contents.state.values())}
         state = QueryState(values.get, values.keys)
         return self._audit(state, self.rows(), purged=PURGED in self._contents.meta)

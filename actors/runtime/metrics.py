@@ -19,18 +19,10 @@ _KINDS, _STATUSES = list(Kind), list(Status)
 
 
 class ServiceMeter:
-    """Counters of one process of a service; used from its event loop.
+    """The counters of one service process; used from its event loop.
 
-    Args:
-        service: its name.
-        refused: how many connections were refused, by reason; the caller keeps it up to date.
-
-    Attributes:
-        answers: replies by kind and status.
-        messages: how many messages batches had.
-        took_ms: how long batches took in the store's writer thread.
-        inquiries: how many steps were asked about.
-        began_s: when the running batch started, monotonic.
+    The caller keeps `refused`, the refused connections by reason, up to date. `began_s` is the
+    monotonic start time of the running batch.
     """
 
     def __init__(self, service: str, refused: Mapping[str, int]) -> None:
@@ -42,7 +34,6 @@ class ServiceMeter:
         self._service, self._refused = service, refused
 
     def finished(self, messages: int, now_s: float) -> None:
-        """Count a batch that has ended."""
         self.messages.observe(messages)
         self.took_ms.observe((now_s - self.began_s) * 1_000)
 

@@ -1,4 +1,8 @@
-"""An operation of a service: its handlers and models, and the answers `Refused` and `NotYet`."""
+"""The operations of a service, the answers `Refused` and `NotYet`, and checks of handlers.
+
+Handlers are checked when their class is defined, so that mistakes show immediately. The checks
+raise `DefiniteError` with E_SERVICE_DEFINITION, naming the class and the method.
+"""
 
 from __future__ import annotations
 
@@ -198,13 +202,8 @@ class Operation:
     ) -> Any:
         """Call `ask`, or the `async def` handler of this message, and return its answer.
 
-        Args:
-            command: the message.
-            request: of the step.
-            result: for a commit or rollback; None where it is unknown what the prepare has done.
-
-        Raises:
-            TypeError: a commit or rollback returned something else than it may.
+        For a rollback, `result` is None if the effect of the prepare is unknown. Raises `TypeError`
+        if a commit or rollback returns a value that it must not.
         """
         if not self.is_async:
             assert self.ask is not None
@@ -229,7 +228,6 @@ class Operation:
         return self.run(state, request) if self.ask is None else self.run(state, request, answer)
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
-        """Commit or roll back what was prepared."""
         returned = self._finisher(command)(state, request, result)
         if returned is not None and (problem := check_ran(returned)):
             raise TypeError(f"{command.kind.name.lower()}_{self.name} {problem}")
@@ -240,11 +238,7 @@ class Operation:
         return handler
 
     def read_request(self, payload: bytes) -> BaseModel:
-        """Decode a request.
-
-        Raises:
-            ValidationError: the model refuses it.
-        """
+        """Decode a request; raises `ValidationError` if it does not fit the model."""
         return self._read_request(decode_plain(payload))
 
     def read_stored_request(self, payload: bytes) -> BaseModel:
@@ -276,14 +270,7 @@ class Operation:
 
 
 def operation_names(cls: type) -> dict[str, bool]:
-    """Find the operations of a service class, and check their methods.
-
-    Returns:
-        By name, True for an operation that prepares, False for one that performs.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION, naming class and method.
-    """
+    """Find and check the operations of a class; True means that one prepares, False performs."""
     found = find_handlers(cls)
     for name, parts in found.items():
         check_complete(cls, name, parts)
@@ -295,11 +282,6 @@ def operation_names(cls: type) -> dict[str, bool]:
 
 
 def bind_operations(service: object) -> dict[str, Operation]:
-    """Make the operations of a service instance.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION, naming class and method.
-    """
     return {
         name: _bind(service, name, prepares)
         for name, prepares in operation_names(type(service)).items()
@@ -307,11 +289,6 @@ def bind_operations(service: object) -> dict[str, Operation]:
 
 
 def check_service_name(cls: type, name: object) -> None:
-    """Refuse a service whose name is missing or not allowed.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION.
-    """
     if not isinstance(name, str) or not NAME.fullmatch(name):
         raise definition_error(
             cls, "name", f"must be lower-case letters, digits and _, at most 64; got {name!r}"
@@ -319,11 +296,6 @@ def check_service_name(cls: type, name: object) -> None:
 
 
 def call_ms_max_of(service: object) -> int:
-    """How long a call of a service to the outside may take, in ms.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION.
-    """
     allowed: object = getattr(service, "call_ms_max", CALL_MS_MAX)
     if type(allowed) is not int or not 1 <= allowed <= CALL_MS_MAX:
         raise definition_error(
@@ -361,11 +333,7 @@ def _bind(service: object, name: str, prepares: bool) -> Operation:  # noqa: FBT
 
 
 def annotations_of(cls: type, method: str) -> Mapping[str, Any]:
-    """The annotations of a method: a list of its `arguments` after self, and its `return`.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION where one cannot be resolved.
-    """
+    """Resolve a method's annotations: the list of its `arguments` after self, and its `return`."""
     function = inspect.getattr_static(cls, method)
     names = list(inspect.signature(function).parameters)[1:]
     try:
@@ -413,11 +381,6 @@ def _is_union(annotation: Any) -> bool:
 
 
 def expect_model(cls: type, method: str, what: str, annotation: Any) -> type[BaseModel]:
-    """Return an annotation that is a pydantic model.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION where it is anything else.
-    """
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     found = "nothing" if annotation is None else getattr(annotation, "__name__", repr(annotation))
@@ -443,21 +406,13 @@ class BoundService(Protocol):
 
 
 def definition_error(cls: type, member: str, problem: str) -> DefiniteError:
-    """Make the error that says what is wrong with a member of a service class."""
     return DefiniteError(
         ErrorCode.SERVICE_DEFINITION, f"service {cls.__qualname__}: {member} {problem}"
     )
 
 
 def find_handlers(cls: type) -> dict[str, set[str]]:
-    """Find the handlers of a service class by their names.
-
-    Returns:
-        By operation, the parts that have a method: prepare, commit, rollback, perform, ask.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION where the name of an operation is not allowed.
-    """
+    """Return, for each operation, the parts that have a method, such as prepare and ask."""
     found: dict[str, set[str]] = {}
     misnamed: dict[str, set[str]] = {}
     for attribute in dir(cls):
@@ -485,11 +440,7 @@ def query_names(cls: type) -> list[str]:
 
 
 def check_complete(cls: type, name: str, have: set[str]) -> None:
-    """Refuse an operation that lacks a method, or has one too many.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION, naming the method.
-    """
+    """Reject an operation that lacks a method, or has one too many."""
     if "prepare" in have and "perform" in have:
         raise definition_error(
             cls,
@@ -519,7 +470,7 @@ def check_complete(cls: type, name: str, have: set[str]) -> None:
 
 
 def calls_out(cls: type, name: str, parts: set[str]) -> bool:
-    """Whether the handlers of an operation are `async def` and call something outside."""
+    """Whether the handlers of an operation are `async def`."""
     method = f"{'prepare' if 'prepare' in parts else 'perform'}_{name}"
     return any(
         map(inspect.iscoroutinefunction, _wrapped(inspect.getattr_static(cls, method, None)))
@@ -527,18 +478,7 @@ def calls_out(cls: type, name: str, parts: set[str]) -> bool:
 
 
 def check_method(cls: type, part: str, name: str, arguments: int, *, is_async: bool) -> None:
-    """Refuse a method that cannot be called as its part of an operation is.
-
-    Args:
-        cls: the service class.
-        part: prepare, commit, rollback, perform or ask.
-        name: of the operation.
-        arguments: how many arguments it must take after self.
-        is_async: whether the handlers of the operation are `async def`.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION, naming the method.
-    """
+    """Reject a handler of the wrong kind, or one that does not take `arguments` after self."""
     method = f"{part}_{name}"
     function = _plain_method(cls, method)
     functions = list(_wrapped(function))
@@ -570,11 +510,7 @@ def suggest_rename(cls: type, *names: str) -> str:
 
 
 def check_ran(returned: object) -> str:
-    """Say what is wrong if a handler returned a coroutine or generator, which has done nothing yet.
-
-    Returns:
-        The end of a message, "" if the handler did its work.
-    """
+    """Describe the mistake if a handler returned a coroutine or generator; otherwise ""."""
     if returned is None or not (
         inspect.isawaitable(returned)
         or inspect.isgenerator(returned)
@@ -603,11 +539,7 @@ def _plain_method(cls: type, method: str) -> Any:
 
 
 def check_query(cls: type, name: str) -> None:
-    """Refuse a method that is called like a query and cannot be one.
-
-    Raises:
-        DefiniteError: E_SERVICE_DEFINITION, naming the method and what to write.
-    """
+    """Reject a method that is named like a query but cannot be one."""
     method = f"query_{name}"
     if QUERY.fullmatch(method) is None:
         raise definition_error(

@@ -1,4 +1,4 @@
-"""Whether a provider outside answers, judged by the calls of `async def` handlers."""
+"""Tracks whether an external provider is available, from the calls of `async def` handlers."""
 
 from __future__ import annotations
 
@@ -63,11 +63,6 @@ class Provider:
 
     A transaction that keeps failing while others get answers says nothing about the provider, which
     may be replaying a stored error. So its failures count only until the next good answer.
-
-    Args:
-        service: the service's name, for the log.
-        policy: of the breaker.
-        monotonic_s: the clock.
     """
 
     def __init__(
@@ -94,7 +89,6 @@ class Provider:
         self._breaker.on_good_answer(self._now_ms())
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
-        """A call has raised."""
         if _is_replay(error) or _is_replay(error.__cause__):
             # A stored answer says nothing about the provider's present state, good or bad
             return

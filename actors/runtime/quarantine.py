@@ -1,14 +1,14 @@
-"""Finds the step or query whose code ends or hangs a service's process, and stops running it.
+"""Finds the step or query whose code crashes or hangs a service, and stops running it.
 
-After a restart, the service marks each message while the app's code handles it (`crash_marks`).
-A successor that finds a mark counts a crash against that step, in the store. With `CRASHES_MAX`
-crashes the step is quarantined: the service refuses it with E_QUARANTINED, so that its shard aborts
-the transaction or parks the step. An operator's retry lets it run again, and so does a new run of
-the deployment; one more crash then quarantines it again.
+After a restart, the service marks each message while the app's code handles it. A successor that
+finds a mark counts a crash against that step, in the store. After `CRASHES_MAX` crashes the step is
+quarantined: the service refuses it with E_QUARANTINED, so that its shard aborts the transaction or
+parks the step. An operator's retry or a new run of the deployment lets it run again; one more crash
+then quarantines it again.
 
-A kill from outside also finds a mark at times, but hardly that of one step again and again: a mark
-is set only while the step's own code is executing, not while it awaits something or waits for its
-batch, and a final reply resets the count. A service that has not crashed has no quarantine.
+An external kill may also leave a mark, but rarely that of the same step repeatedly: a mark is set
+only while the step's own code executes, not while it awaits or waits for its batch, and a final
+reply resets the count. A service that has never crashed has no quarantine.
 """
 
 from __future__ import annotations
@@ -80,17 +80,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class CrashMarks:
-    """Reads the marks that the last process on this machine has left, and starts a new file.
+    """Reads the marks that the previous process left (`found`), and starts a new file.
 
-    Args:
-        path: of the file.
-        run: the deployment's. Marks of another run were left by a stop, and are ignored.
-
-    Attributes:
-        found: the marks that were left.
-
-    Raises:
-        OSError: the file cannot be created.
+    The file is memory-mapped, so a mark needs no system call and survives any exit of the process.
+    It does not survive a machine failure, which no handler causes. Marks of another `run` were left
+    by a stop, and are ignored. Raises `OSError` if the file cannot be created.
     """
 
     def __init__(self, path: Path, run: str) -> None:
@@ -106,7 +100,6 @@ class CrashMarks:
             self._memory = mmap.mmap(file.fileno(), 0)
 
     def set(self, lane: Lane, mark: Mark) -> None:
-        """Note that the app's code starts to handle a message in this lane."""
         content = _encode(mark)
         # Names are limited, so that only a message from another program can be too long
         if len(content) < _SLOT_BYTES:
@@ -114,7 +107,6 @@ class CrashMarks:
             self._memory[lane] = len(content)
 
     def clear(self, lane: Lane) -> None:
-        """Note that the app's code has returned."""
         self._memory[lane] = 0
 
 
@@ -131,7 +123,7 @@ def _read(path: Path, header: bytes) -> list[Mark]:
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
-    """A step or query whose code was running when the process ended.
+    """A step or query whose code was running when the process exited.
 
     Attributes:
         mark: of the latest crash.
@@ -145,14 +137,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Quarantine:
-    """The suspects of a service; used from the store's thread, except for `watch_tasks`.
-
-    Args:
-        service: the service's name.
-        store: keeps the suspects.
-        run: the deployment's.
-        marks: this process's.
-    """
+    """The suspects of a service; used from the store's thread, except for `watch_tasks`."""
 
     def __init__(self, service: str, store: Store, run: str, marks: CrashMarks) -> None:
         self._service, self._store, self._run, self._marks = service, store, run, marks
@@ -177,12 +162,7 @@ class Quarantine:
         return cls(service, store, run, marks)
 
     def refusal(self, mark: Mark, *, retried: bool = False) -> str:
-        """Why a message must not run; "" if it may.
-
-        Args:
-            mark: of the message.
-            retried: whether an operator has asked for it.
-        """
+        """Return why a message must not run, or ""; `retried` means by an operator."""
         key = (mark.transaction, mark.step)
         suspect = self._suspects.get(key)
         if (
@@ -205,7 +185,7 @@ class Quarantine:
         return self._run_marked(lane, mark, code, arguments)
 
     async def watch_tasks(self) -> None:
-        """From now on, set the mark whenever a task of a call to the outside runs on this loop."""
+        """From now on, set the mark whenever a task of an external call runs on this loop."""
         loop = asyncio.get_running_loop()
         inner: Any = loop.get_task_factory()
 
@@ -238,7 +218,7 @@ class Quarantine:
             self._save()
 
     def clear_marks(self) -> None:
-        """Blame nobody for the end of this process."""
+        """Blame no step for the exit of this process."""
         for lane in Lane:
             self._marks.clear(lane)
 
@@ -292,7 +272,6 @@ class Quarantine:
 
 
 def mark_of(command: Command) -> Mark:
-    """The mark of a shard's message."""
     return Mark(command.transaction, command.step, command.kind, (command.epoch, command.attempt))
 
 

@@ -26,12 +26,7 @@ from raytx.orchestrator.values.redaction import redact
 
 
 class QueryState(MutableMapping[str, Any]):
-    """The state as a query sees it: it can only be read.
-
-    Args:
-        read: returns the encoded value of a key, None where it is absent.
-        sorted_keys: returns all keys in order.
-    """
+    """The read-only state that a query sees; `read` returns an encoded value, or None."""
 
     __slots__ = ("_read", "_sorted_keys")
 
@@ -62,14 +57,7 @@ class QueryState(MutableMapping[str, Any]):
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """One query, bound to its service.
-
-    Attributes:
-        name: without `query_`.
-        request: model of the request.
-        answer: model of what it returns.
-        run: takes (state, request).
-    """
+    """One query, bound to its service; `name` is without `query_`."""
 
     name: str
     request: type[BaseModel]
@@ -77,11 +65,7 @@ class Query:
     run: Callable[[Any, Any], Any]
 
     def read_request(self, payload: bytes) -> BaseModel:
-        """Decode a request.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field.
-        """
+        """Decode a request; raises E_INVALID_INPUT, naming the field."""
         try:
             return encoded_reader(self.request)(decode_plain(payload))
         except ValidationError as error:
@@ -144,11 +128,8 @@ class Query:
 class Queries(dict[str, Query]):
     """The queries of a service by name.
 
-    A method called `query_x` may also be a helper of the service. So one that cannot be a query is
-    no error until somebody asks it.
-
-    Attributes:
-        misfits: by name, why a method is no query.
+    A method called `query_x` may also be a helper. So one that cannot be a query is an error only
+    when a client asks for it; `misfits` keeps these errors.
     """
 
     def __init__(self) -> None:
@@ -157,7 +138,6 @@ class Queries(dict[str, Query]):
 
 
 def bind_queries(service: object) -> Queries:
-    """Make the queries of a service instance."""
     queries = Queries()
     for name in query_names(type(service)):
         try:

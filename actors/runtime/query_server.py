@@ -1,4 +1,4 @@
-"""Answers a service's queries between its batches, so that they see what is committed only."""
+"""Answers a service's queries between its batches, so that they see only committed data."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.store import Store
     from raytx.orchestrator.storage.writer_thread import Writer
 
-# Queries of all clients that may wait for their turn
+# Queries of all clients that may be queued
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
 # A query that takes longer is ended, since a batch waits for it
@@ -59,15 +59,7 @@ class _Call:
 
 
 class QueryServer:
-    """Runs queries in jobs of the store's writer; all that wait run in one job.
-
-    Args:
-        service: the service's name.
-        queries: its queries by name.
-        store: its open store.
-        writer: runs the service's batches.
-        quarantine: of a service that has crashed before.
-    """
+    """Runs queries in jobs of the store's writer; all that wait run in one job."""
 
     def __init__(
         self,
@@ -86,7 +78,6 @@ class QueryServer:
         self._timer: asyncio.TimerHandle | None = None
 
     async def answer(self, queries: Sequence[QueryRequest]) -> list[QueryReply]:
-        """Answer the queries of one call."""
         if self._waiting + len(queries) > WAITING_MAX:
             return refuse_all(
                 queries,
@@ -113,7 +104,7 @@ class QueryServer:
         self._writer.run(partial(self._run, calls), self._finish_job, writes=False)
 
     def _limit_time(self, after_s: float) -> None:
-        """Look after that time whether the query that runs then is to be ended."""
+        """Check after this delay whether the running query has exceeded its time limit."""
         self._timer = asyncio.get_running_loop().call_later(
             after_s, lambda: self._limit_time(self._limit.check())
         )
@@ -179,7 +170,6 @@ class QueryServer:
 def refuse_all(
     queries: Sequence[QueryRequest], code: str, message: str, retry_after_ms: int = 0
 ) -> list[QueryReply]:
-    """Reply to all queries with the same error."""
     return [QueryReply(query.number, b"", code, message, retry_after_ms) for query in queries]
 
 
@@ -189,7 +179,6 @@ def decode_queries(payload: bytes) -> Sequence[QueryRequest]:
 
 
 def encode_answers(replies: list[QueryReply]) -> bytes:
-    """Encode the replies of a call."""
     return encode(QueryReplyBatch(SCHEMA_VERSION, replies))
 
 
@@ -198,13 +187,10 @@ class TookTooLongError(BaseException):
 
 
 class TimeLimit:
-    """Runs one call after the other in a thread, each for a limited time.
+    """Runs calls one at a time, and lets another thread interrupt one that takes too long.
 
-    The interpreter raises the exception between two of its own steps. So a function that is written
-    in C goes on until it returns, and nothing that the code calls may be left half done.
-
-    Args:
-        seconds: that a call may take.
+    The interpreter raises the exception between two bytecodes. A function written in C therefore
+    runs until it returns, and the code must not call anything that is unsafe to interrupt.
     """
 
     def __init__(self, seconds: float) -> None:

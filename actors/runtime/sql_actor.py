@@ -68,7 +68,6 @@ class SqlServiceProcess(ServiceProcess):
     """Gives handlers and queries a connection where others get the state."""
 
     def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        """See `ServiceProcess`."""
         return with_connection(super().load_operations(spec))
 
     def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
@@ -76,7 +75,6 @@ class SqlServiceProcess(ServiceProcess):
         return queries_on(self._tables, _limits_of(spec))
 
     def open_store(self, spec: ParticipantSpec) -> Store:
-        """See `ServiceProcess`."""
         url = find_url(spec.data_dir)
         assert url is not None
         self._tables = AppTables(url, service_kind(spec.name), spec.run)
@@ -89,19 +87,11 @@ class SqlServiceProcess(ServiceProcess):
         store: Store,
         provider: Provider,
     ) -> BatchRunner:
-        """See `ServiceProcess`."""
         return SqlBatchRunner(_limits_of(spec), operations, store, provider)
 
 
 class SqlBatchRunner(BatchRunner):
-    """Runs the batches of a `SqlService`.
-
-    Args:
-        service: has the limits.
-        operations: from `with_connection`; tracing and simulated failures may wrap them.
-        store: on `AppTables`.
-        provider: see `BatchRunner`.
-    """
+    """Runs the batches of a `SqlService`, on `AppTables` and operations from `with_connection`."""
 
     def __init__(
         self,
@@ -231,11 +221,10 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
 
 
 class _Savepoint(OperationState):
-    """Takes the place of one step's state.
+    """Stands in for one step's state.
 
-    Attributes:
-        unsettled: the transaction, from the call of a handler until its writes are kept.
-        began_s: when that handler was called, monotonic.
+    `unsettled` is the transaction from the call of a handler, at monotonic time `began_s`, until
+    its writes are kept.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A service's state as its handlers see it; what they write counts only if they succeed."""
+"""A service's state as its handlers see it; their writes count only if they succeed."""
 
 from __future__ import annotations
 
@@ -21,11 +21,7 @@ _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 
 
 def check_key(key: object) -> None:
-    """Refuse a key that is not text: a database would find "42" for 42, and a cache would not.
-
-    Raises:
-        TypeError: it is not text.
-    """
+    """Reject a key that is not text: a database would find "42" for 42, but a cache would not."""
     if not isinstance(key, str):
         raise _not_text(key)
 
@@ -35,16 +31,10 @@ def _not_text(key: object) -> TypeError:
 
 
 def encode_value(key: str, value: Any) -> bytes:
-    """Encode a value of the state.
+    """Encode a value so that `decode_value` returns an equal one of the same type.
 
-    `decode_value` returns an equal value of the same type, for a model a dictionary of its fields.
-
-    Args:
-        key: of the value, for the message.
-        value: what to encode.
-
-    Raises:
-        TypeError: it could not be decoded; the message names the key and what to write instead.
+    A model comes back as a dictionary of its fields. Raises `TypeError`, naming the key and a
+    remedy, for a value that could not be decoded.
     """
     try:
         return _encode(with_extensions(value))
@@ -56,15 +46,9 @@ decode_value = _decode
 
 
 class BatchState:
-    """The stored state with what the operations of one batch have written.
+    """The stored state, with the writes of one batch.
 
-    Args:
-        stored: returns the encoded value of a key, None where it is absent.
-        stored_keys: returns all keys that are stored.
-        key_length_max: how many characters the store takes in a key.
-
-    Attributes:
-        writes: encoded values by key; None where the key was deleted.
+    Values are encoded. None means absent in `stored`, and deleted in `writes`.
     """
 
     __slots__ = ("_stored_keys", "key_length_max", "stored", "writes")
@@ -91,9 +75,6 @@ class OperationState(MutableMapping[str, Any]):
 
     `merge` adds its writes to the batch; without it they are lost. Keys are text. A value is copied
     when it is read and when it is assigned.
-
-    Args:
-        batch: the state before this operation.
     """
 
     __slots__ = ("_batch", "_stored", "_writes", "_written")
@@ -113,7 +94,6 @@ class OperationState(MutableMapping[str, Any]):
         return _decode(value)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value, or the default where the key is absent."""
         # Like `_read`, without a call: handlers use this most
         if type(key) is not str:
             check_key(key)

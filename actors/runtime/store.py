@@ -1,7 +1,8 @@
 """A service's store: its ledger, its state and the highest epochs it has seen.
 
-It adds checksums and caches to the tables of any engine. One batch is one turn: `begin`, reads,
-`write`, `commit`. Caches have committed content only: a commit that fails ends the process.
+It adds checksums and caches to the tables of any engine. A batch is one write transaction: `begin`,
+reads, `write`, `commit`. The caches hold only committed data, because the process exits if a commit
+fails.
 """
 
 from __future__ import annotations
@@ -62,12 +63,10 @@ class Retention(msgspec.Struct, frozen=True):
 
 
 def row_crc(row: Row) -> int:
-    """Checksum of a whole row."""
     return zlib.crc32(_encode(row))
 
 
 def value_crc(key: str, value: bytes) -> int:
-    """Checksum of a value of the state and its key."""
     return zlib.crc32(value, zlib.crc32(key.encode()))
 
 
@@ -82,14 +81,10 @@ def row_of(columns: tuple[object, ...]) -> Row | None:
 
 
 class Store:
-    """A service's store, open for its one writer; used from one thread.
+    """A service's store, open for its only writer; used from one thread.
 
-    Args:
-        tables: from `Place.open_service`; the store closes them.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED.
-        StoreError: open it again.
+    It owns and closes `tables`. Opening raises E_STORE_REFUSED, or a `StoreError` that can be
+    retried. Reads raise E_STORE_REFUSED if the data is damaged.
     """
 
     def __init__(self, tables: ServiceTables) -> None:
@@ -109,7 +104,6 @@ class Store:
             raise
 
     def epochs(self) -> dict[int, int]:
-        """The highest epoch seen of each partition."""
         return self.tables.epochs()
 
     def open_keys(self) -> list[Key]:
@@ -121,11 +115,7 @@ class Store:
         return [key for key, row in self.load(keys).items() if row.is_open]
 
     def begin(self) -> None:
-        """Start a batch's local transaction.
-
-        Raises:
-            SupersededError: another process has opened the database since.
-        """
+        """Begin a batch; raises `SupersededError` if a successor has opened the store."""
         self.tables.begin()
 
     def rollback(self) -> None:
@@ -139,11 +129,7 @@ class Store:
             self._guesser = KeyGuesser(requests)
 
     def load(self, keys: Iterable[Key]) -> dict[Key, Row]:
-        """Load the rows of these keys that exist, in one query at most.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED; a row is damaged.
-        """
+        """Load the rows that exist for these keys, in at most one query."""
         found: dict[Key, Row] = {}
         missing: set[str] = set()
         for key in keys:
@@ -160,11 +146,7 @@ class Store:
         return found
 
     def value(self, key: str) -> bytes | None:
-        """The encoded value of a key of the state, None where it is absent.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED; the value is damaged.
-        """
+        """Return the encoded value of a key, or None if it is absent."""
         # Looked up here first, without a call: handlers use this most
         value = self._values.young.get(key, _MISS)
         if value is _MISS:
@@ -201,14 +183,7 @@ class Store:
         values: Mapping[str, bytes | None],
         epochs: Mapping[int, int],
     ) -> None:
-        """Write the changes of a batch, within its local transaction.
-
-        Args:
-            rows: new and changed rows.
-            was: the stored rows.
-            values: encoded values of the state by key; None deletes the key.
-            epochs: raised epochs by partition.
-        """
+        """Write a batch's changes; `was` has the stored rows, and a value of None deletes its key."""
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
@@ -237,7 +212,7 @@ class Store:
         """Make the batch durable, and update the caches.
 
         Raises:
-            StoreError, SupersededError: the outcome is unknown; this process must end.
+            StoreError, SupersededError: the outcome is unknown; the process must exit.
         """
         self.tables.commit()
         self._stored_retention = self.retention
@@ -256,21 +231,13 @@ class Store:
             self._prepared.forget(key)
 
     def retain(self, retention: Retention) -> bool:
-        """Store what is new of the retention, and purge some rows, in the batch's transaction.
-
-        Returns:
-            Whether the transaction has to be committed for it.
-        """
+        """Store the retention and purge some rows; return whether that needs a commit."""
         self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
         purged = self.tables.purge(joined.watermark_ms, joined.exempt)
         return purged or joined is not self._stored_retention
 
     def save_meta(self, name: str, value: bytes) -> None:
-        """Store a named value in a turn of its own; it is dropped if the disk has no room at all.
-
-        Raises:
-            StoreError, SupersededError: as of `commit`.
-        """
+        """Commit a named value separately, unless the disk is full; raises as `commit`."""
         for _ in range(2):
             try:
                 self.tables.begin()
@@ -283,7 +250,6 @@ class Store:
             return
 
     def close(self) -> None:
-        """Close the tables."""
         self.tables.close()
 
     def _load_missing(self, transactions: set[str], found: dict[Key, Row]) -> None:

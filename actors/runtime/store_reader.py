@@ -44,12 +44,7 @@ def _no_checks(
 
 
 class StoreReader:
-    """A `LedgerReader` over one snapshot of a service's database.
-
-    Args:
-        snapshot: from `Place.read_service`; the reader closes it.
-        audit: the service's own checks.
-    """
+    """A `LedgerReader` over one snapshot of a service's store, which it closes."""
 
     def __init__(self, snapshot: Snapshot, audit: Audit = _no_checks) -> None:
         self._sql, self._audit = snapshot, audit
@@ -94,7 +89,6 @@ class StoreReader:
         return SnapshotState(self._sql)
 
     def epochs(self) -> dict[int, int]:
-        """The highest epoch that the service has seen of each partition."""
         return dict(self._sql.stream(f"SELECT partition, epoch FROM {self._sql.prefix}epochs"))
 
     def purged(self) -> bool:
@@ -113,7 +107,6 @@ class StoreReader:
         return ServiceAudit(report.totals, damaged + report.violations)
 
     def close(self) -> None:
-        """Release the snapshot."""
         self._sql.close()
 
     def _checked(self, rows: Iterator[LedgerRow]) -> ServiceAudit:
@@ -201,8 +194,8 @@ def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
         row.step,
         row.operation,
         RowState(row.state).name,
-        _plain(row.request),
-        _plain(row.result),
+        _decode_if_valid(row.request),
+        _decode_if_valid(row.result),
         row.code,
         row.message,
         row.attempts,
@@ -211,7 +204,7 @@ def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
     )
 
 
-def _plain(payload: bytes) -> Any:
+def _decode_if_valid(payload: bytes) -> Any:
     """Decode plain data; a request that was refused because it is not msgpack stays as bytes."""
     try:
         return decode_plain(payload)

@@ -28,12 +28,7 @@ MessageKey = tuple[str, str, Kind, int]
 
 
 class ServiceSpans:
-    """Makes the spans of one service; used from its event loop.
-
-    Args:
-        tracer: writes the spans.
-        service: the service's name.
-    """
+    """Makes the spans of one service; used from its event loop."""
 
     def __init__(self, tracer: Tracer, service: str) -> None:
         self._tracer, self._service = tracer, service
@@ -41,7 +36,7 @@ class ServiceSpans:
         self.broken = False
 
     def arrived(self, commands: Iterable[Command]) -> None:
-        """Start the spans of messages that have arrived; a repeat joins the span of its message."""
+        """Start the spans of messages that have arrived; a retry joins the span of its message."""
         if self.broken:
             return
         try:

@@ -82,10 +82,6 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._clock.skipped_s
 
     def finish(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine; returns and raises what it does.
-
-        Raises:
-            OutsideCall: it tried to connect to another process or machine.
-        """
+        """Run a coroutine to completion; raises `OutsideCall` if it opens a connection."""
         with connections_blocked:
             return self.run_until_complete(work)

@@ -128,7 +128,6 @@ class Results:
 
     @property
     def ok(self) -> bool:
-        """Whether no check failed."""
         return (
             all(report.ok for report in self.contracts)
             and self.shrunk is None
@@ -169,13 +168,9 @@ def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
 def run_all(plan: Plan, progress: Progress = lambda _saga, _explored: None) -> Results:
     """Run a plan, up to the first violation that the sweep or the simulator finds.
 
-    Args:
-        plan: what to run.
-        progress: called from time to time with a saga and its random schedules so far.
-
     Raises:
         DefiniteError: E_CONFIG, E_SAGA_DEFINITION; E_SERVICE_ERROR where code of the app raised
-            outside of any handler, for example in an audit, or made a real call to the outside.
+            outside of any handler, for example in an audit, or made a real external call.
             The message ends with the tracebacks of what the app's code has raised.
     """
     with _app_errors_reported(plan) as tracebacks:
@@ -312,22 +307,13 @@ def _explore_for_a_time(
 def explore_seeds(
     path: str, saga: str, start: int, count: int, plan: Plan
 ) -> tuple[Explored, Tracebacks]:
-    """Run consecutive schedules of one saga, possibly in another process.
-
-    Args:
-        path: import path of the app.
-        saga: name of the saga.
-        start: the first seed.
-        count: how many.
-        plan: names the engine.
-    """
+    """Run `count` consecutive schedules of one saga, possibly in another process."""
     with _app_errors_reported(plan) as tracebacks, _simulator(plan, path, saga) as simulator:
         return explore(simulator, range(start, start + count)), tracebacks
 
 
 @contextmanager
 def _simulator(plan: Plan, path: str, saga: str) -> Iterator[Simulator]:
-    """Make a simulator on the plan's engine."""
     workload = Workload(load_app(path), saga)
     if plan.postgres is None:
         yield _opened(workload, on_disk=plan.on_disk)
@@ -392,7 +378,7 @@ def render(plan: Plan, done: Results) -> RenderableType:
 
 
 def to_json(plan: Plan, done: Results) -> dict[str, Any]:
-    """Return the same as plain data."""
+    """Return the results as plain data."""
     return {
         "target": plan.target,
         "ok": done.ok,
@@ -430,7 +416,6 @@ def to_json(plan: Plan, done: Results) -> dict[str, Any]:
 
 
 def progress_line(saga: str, explored: Explored) -> str:
-    """Say how many schedules of a saga the simulator has run."""
     return (
         f"{saga}: {explored.schedules:,} schedules, {_rate(explored):,.0f} per CPU second, "
         f"{explored.faults:,} faults"

@@ -38,8 +38,6 @@ _NOTHING_DONE = frozenset({Status.NO, Status.NOT_YET, Status.ERROR, Status.VIOLA
 
 
 class Sample(NamedTuple):
-    """A sample request of an operation."""
-
     operation: str
     prepares: bool
     request: bytes
@@ -62,13 +60,7 @@ class Message(NamedTuple):
 
 
 class SideEffectCheck:
-    """Checks a service outside its state: its attributes, and what its handlers use and change.
-
-    Args:
-        service: the service.
-        verdicts: collects the findings.
-        ignored: attributes that may change.
-    """
+    """Checks what handlers use and change outside the state, except `ignored` attributes."""
 
     def __init__(self, service: Participant, verdicts: Verdicts, ignored: Collection[str]) -> None:
         self.verdicts = verdicts
@@ -137,15 +129,10 @@ class SideEffectCheck:
 
 
 class ContractHarness:
-    """One participant over a journal of its own.
+    """One service on its own journal; keys with an `ignored` prefix are not compared.
 
-    Args:
-        service: the service.
-        side_effects: checks every handler call.
-        entries: the initial entries of the journal.
-        ignored: prefixes of keys of the state that are not compared.
-        database: has the tables of a `SqlService`. It holds one state at a time, so only the
-            newest fork can receive messages; older ones keep their last `state`.
+    The `database` of a `SqlService` holds one state at a time. Only the newest fork can therefore
+    receive messages; older ones keep their last `state`.
     """
 
     def __init__(
@@ -266,7 +253,6 @@ class ContractHarness:
         *,
         difference: Sequence[str] = (),
     ) -> None:
-        """Check one instance of a rule."""
         self._side_effects.verdicts.expect(
             rule,
             holds,
@@ -317,12 +303,10 @@ class ContractHarness:
 
 
 def transaction_id(number: int) -> str:
-    """Return the id of the transaction with that number."""
     return make_id(BEGAN_MS, number % 256, 1, number)
 
 
 def number_of(transaction: str) -> int:
-    """Return the number of a transaction."""
     return int(transaction[-10:], 16)
 
 

@@ -123,7 +123,6 @@ class Verdicts:
         difference: Iterable[str] = (),
         sent: Iterable[str] = (),
     ) -> None:
-        """Check one instance of a rule."""
         self.checks[rule] += 1
         if holds:
             return

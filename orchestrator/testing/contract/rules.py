@@ -323,15 +323,7 @@ PAIRED: Final[tuple[Callable[[ContractHarness, Sample, Sample], None], ...]] = (
 
 
 def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[bytes]:
-    """Make requests for a query of what the samples have in fields of the same names.
-
-    Args:
-        model: of the query's request.
-        samples: requests of the service's operations.
-
-    Returns:
-        Encoded requests; none where a field that the query needs is in no sample.
-    """
+    """Build encoded query requests from sample fields of the same names; none if one is missing."""
     found: dict[str, list[Any]] = {name: [] for name in model.model_fields}
     for sample in samples:
         for name, value in _fields(decode_plain(sample.request)):
@@ -351,14 +343,7 @@ def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[by
 def check_query(
     harness: ContractHarness, name: str, requests: Sequence[bytes], samples: Sequence[Sample]
 ) -> None:
-    """Ask a query in the initial state, and while each operation is held and when it is done.
-
-    Args:
-        harness: the service in its initial state.
-        name: of the query.
-        requests: encoded.
-        samples: requests of the service's operations.
-    """
+    """Ask a query in the initial state, and while each operation is prepared and after it."""
     for fork in _situations(harness, samples) if requests else ():
         for request in requests:
             _check_answers(
@@ -563,12 +548,7 @@ def _replay(
 
 
 class ConflictingRequests:
-    """Sample requests by the keys that their transactions write.
-
-    Args:
-        harness: the service in its initial state.
-        samples: the requests.
-    """
+    """Finds sample requests that write the same keys, so that they are tested together."""
 
     def __init__(self, harness: ContractHarness, samples: Sequence[Sample]) -> None:
         self._samples = list(samples)

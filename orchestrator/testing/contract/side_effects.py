@@ -51,12 +51,7 @@ _SHARED_RANDOM = random.random.__self__  # type: ignore[attr-defined]
 
 
 class HiddenStateCheck:
-    """The attributes of an object and of its classes, at the last check.
-
-    Args:
-        owner: the object.
-        ignored: names that may change, such as a client's connections.
-    """
+    """Detects changes to the attributes of an object and its classes, except `ignored` ones."""
 
     def __init__(self, owner: object, ignored: Collection[str] = ()) -> None:
         self._owner, self._ignored = owner, frozenset(ignored)
@@ -135,7 +130,6 @@ class NondeterminismCheck:
         self._asked: list[str] = []
 
     def run(self, code: Callable[[], Any]) -> Any:
-        """Run the code; return what it returns."""
         before, collecting = sys.getprofile(), gc.isenabled()
         # A callback of the garbage collector may read the clock, which is not the handler's doing.
         gc.disable()
