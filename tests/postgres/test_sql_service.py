@@ -38,7 +38,6 @@ from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.testing.postgres_server import PostgresServer
-from raytx.orchestrator.testing.run_all import Plan, run_all
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from raytx.testing import ServiceBench, SqlServiceBench, check_service
 from sql_example import FILES, own_tables
@@ -506,13 +505,7 @@ def test_a_data_directory_is_refused_before_it_is_created(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "in_memory",
-    [
-        lambda: ServiceBench(Scripted()),
-        lambda: check_service(Scripted(), {}),
-        lambda: run_all(Plan("warehouse:sale")),
-        lambda: run_all(Plan("warehouse:sale", parts=("simulator",))),
-    ],
+    "in_memory", [lambda: ServiceBench(Scripted()), lambda: check_service(Scripted(), {})]
 )
 def test_tests_in_memory_say_what_to_use(in_memory):
     with pytest.raises(DefiniteError, match="SqlServiceBench"):

@@ -14,6 +14,7 @@ import psycopg
 import pytest
 from typer.testing import CliRunner
 
+from raytx import DefiniteError
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.testing import Options, Rule, Simulator, Workload, check_app
@@ -263,3 +264,8 @@ def test_missing_and_needless_options_are_named(warehouse, admin) -> None:
         assert "give it CREATEDB" in error(target, *schema, "--postgres", url)
     finally:
         admin.execute("DROP ROLE no_createdb")
+
+
+def test_a_simulator_in_memory_names_the_options(warehouse) -> None:
+    with pytest.raises(DefiniteError, match="--postgres URL --schema FILE"):
+        Simulator(Workload(warehouse.app, "sale"))
