@@ -146,7 +146,7 @@ class Store:
         return found
 
     def value(self, key: str) -> bytes | None:
-        """Return the encoded value of a key, or None if it is absent."""
+        """Return the encoded value of a key, or None."""
         # Looked up here first, without a call: handlers use this most
         value = self._values.young.get(key, _MISS)
         if value is _MISS:
@@ -183,7 +183,7 @@ class Store:
         values: Mapping[str, bytes | None],
         epochs: Mapping[int, int],
     ) -> None:
-        """Write a batch's changes; `was` has the stored rows, and a value of None deletes its key."""
+        """Write the changes of a batch; `was` has the stored rows, and None deletes a key."""
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
