@@ -77,7 +77,7 @@ class Context(msgspec.Struct, frozen=True):
         transaction: the transaction id, 32 hexadecimal digits.
         input: the validated input model.
         results: the results of the steps in `after`, and of the steps before those, as plain data,
-            by step name.
+            by step name, and sorted by it.
     """
 
     transaction: str

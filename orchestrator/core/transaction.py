@@ -475,8 +475,9 @@ def build_request(txn: Transaction, step: Step) -> bytes:
         decoded = txn.results
         for name in ancestors.difference(decoded):
             decoded[name] = decode_plain(txn.steps[name].result or b"")
-        is_all = len(decoded) == len(ancestors)
-        results = decoded.copy() if is_all else {name: decoded[name] for name in ancestors}
+        # The order of a set differs between processes, and the request must not
+        names = sorted(ancestors)
+        results = dict(zip(names, map(decoded.__getitem__, names), strict=True))
     request = step.build(Context(txn.id, txn.input, results))
     if len(request) > REQUEST_BYTES_MAX:
         raise BuilderError(f"made a request of {len(request)} bytes, at most {REQUEST_BYTES_MAX}")

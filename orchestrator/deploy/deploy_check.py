@@ -283,8 +283,8 @@ class _Replay:
             name: decode_plain(_plain(row.result)) for name, row in self._rows.items() if row.result
         }
         for step in self._saga.steps:
-            known = {name: results[name] for name in self._saga.ancestors[step.name] & set(results)}
-            yield step, Context(self.id, data, known)
+            known = sorted(self._saga.ancestors[step.name] & set(results))
+            yield step, Context(self.id, data, {name: results[name] for name in known})
 
     def _has_all_results(self, step: Step, context: Context) -> bool:
         return len(context.results) == len(self._saga.ancestors[step.name])

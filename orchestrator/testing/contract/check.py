@@ -332,7 +332,7 @@ class _CleanRun:
     def _sample(
         self, saga: Saga, step: Step, given: BaseModel, results: Mapping[str, Any]
     ) -> Sample:
-        seen = {name: results[name] for name in saga.ancestors[step.name]}
+        seen = {name: results[name] for name in sorted(saga.ancestors[step.name])}
         try:
             request = step.build(Context(transaction_id(self._number), given, seen))
         except BuilderError as error:

@@ -230,7 +230,7 @@ def _requests(
             continue
         results = {
             other: to_plain(found.result)
-            for other in saga.ancestors[name]
+            for other in sorted(saga.ancestors[name])
             if (found := rows[other]) is not None
         }
         asked = decode_plain(

@@ -59,3 +59,13 @@ def lines_run(shape, count):
 @pytest.mark.parametrize("shape", SHAPES)
 def test_ten_times_the_steps_take_about_ten_times_the_lines(shape):
     assert lines_run(shape, 100) < 12 * lines_run(shape, 10)
+
+
+def test_a_builder_gets_the_results_in_the_same_order_in_every_process():
+    # A prepare that is repeated after a restart must have the same bytes, or it is refused
+    names = [f"s{n:02}" for n in range(12)]
+    last = step("last", *names, request=lambda context: list(context.results))
+    bench = CoreBench(saga(*map(step, reversed(names)), last))
+    for prepare in commands(bench.begun()):
+        effects = bench.reply(prepare, Status.YES, result=RESULT)
+    assert [one.request for one in commands(effects)] == [encode_plain(names)]
