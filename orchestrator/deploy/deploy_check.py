@@ -59,16 +59,30 @@ _NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
 _ABSENT: Final = object()
 
 
+class Built(NamedTuple):
+    """What a builder made of the results that are known so far.
+
+    Attributes:
+        results: how many it was given.
+        request: empty if it raised.
+        fits: whether the request has the fields of its model.
+    """
+
+    results: int
+    request: bytes
+    fits: bool
+
+
 class NextRequests(NamedTuple):
     """The requests of a transaction that no ledger has yet.
 
     Attributes:
         transaction: its id.
-        by_step: how many results the builder was given, and the request.
+        by_step: what the builder of each such step gave.
     """
 
     transaction: str
-    by_step: dict[str, tuple[int, bytes]]
+    by_step: dict[str, Built]
 
 
 class Unfinished(NamedTuple):
@@ -247,7 +261,7 @@ class _Replay:
             one.code in (ErrorCode.QUARANTINED, ErrorCode.SUSPECT) for one in stored.parked
         )
 
-    def check(self, previous: Mapping[str, tuple[int, bytes]]) -> None:
+    def check(self, previous: Mapping[str, Built]) -> None:
         self._check_steps()
         if self._is_quarantined:
             return
@@ -261,14 +275,22 @@ class _Replay:
                 elif self._is_defined and self._is_next(step):
                     self._check_next(step, context, previous.get(step.name))
 
-    def next_requests(self) -> dict[str, tuple[int, bytes]]:
+    def next_requests(self) -> dict[str, Built]:
         found = {}
         with suppress(DefiniteError):
             for step, context in () if self._is_quarantined else self._contexts():
                 if self._is_next(step):
-                    with suppress(BuilderError):
-                        found[step.name] = len(context.results), step.build(context)
+                    found[step.name] = self._try_build(step, context)
         return found
+
+    def _try_build(self, step: Step, context: Context) -> Built:
+        request = b""
+        try:
+            request = self._build(step, context)
+            self._as_read(step, request, must_fit=True)
+        except DefiniteError:
+            return Built(len(context.results), request, fits=False)
+        return Built(len(context.results), request, fits=True)
 
     def _is_next(self, step: Step) -> bool:
         if step.name in self._rows or step.name in self._parked:
@@ -331,17 +353,24 @@ class _Replay:
         if self._decision is None or decode_plain(old) != decode_plain(new):
             raise self._other_request(step, "the one that was sent", old, new)
 
-    def _check_next(self, step: Step, context: Context, previous: tuple[int, bytes] | None) -> None:
+    def _check_next(self, step: Step, context: Context, previous: Built | None) -> None:
+        """The new code must do as well as the previous one did with the same results."""
+        if previous is not None and previous.results != len(context.results):
+            previous = None
+        is_complete = self._has_all_results(step, context)
         try:
             request = self._build(step, context)
         except DefiniteError:
-            if self._has_all_results(step, context):
+            if previous.request if previous else is_complete:
                 raise
             return
-        new = self._as_read(step, request, must_fit=self._has_all_results(step, context))
-        if previous is None or previous[0] != len(context.results) or previous[1] == request:
+        new = self._as_read(step, request, must_fit=previous.fits if previous else is_complete)
+        if previous is None or previous.request in (b"", request):
             return
-        old = self._as_read(step, previous[1])
+        if is_complete and not previous.fits:
+            # The service would have refused that request, so this is a repair
+            return
+        old = self._as_read(step, previous.request)
         if decode_plain(old) != decode_plain(new) and self._is_pure(step, context):
             raise self._other_request(step, "the previous code", old, new)
 

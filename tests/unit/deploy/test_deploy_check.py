@@ -211,6 +211,26 @@ def test_a_builder_that_has_parked_its_step_keeps_no_code_out(hostel: Hostel) ->
     assert parked in hostel.refusal(failing, DEARER)
 
 
+@pytest.mark.parametrize("built", ['Letter(text="Welcome")', '{"text": "Welcome"}'])
+def test_a_step_behind_one_that_waits_must_still_get_its_request(
+    hostel: Hostel, built: str
+) -> None:
+    builder = ('Letter(text="Welcome")', built)
+    hostel.run("waits", edits=(builder,))
+    refusal = hostel.refusal(builder, ("    text: str\n", "    text: str\n    subject: str\n"))
+    assert "step 'confirm'" in refusal
+
+
+@pytest.mark.parametrize("built", ["1 / 0", "{}"])
+def test_a_builder_that_would_fail_under_both_codes_keeps_no_code_out(
+    hostel: Hostel, built: str
+) -> None:
+    failing = (('Letter(text="Welcome")', built), ('after=["review"]', 'after=["pay"]'))
+    hostel.run("waits", edits=failing)
+    hostel.check(*failing, ("a reviewer", "the manager"))
+    hostel.check(failing[1])
+
+
 def test_the_code_that_served_last_is_never_locked_out(hostel: Hostel, monkeypatch) -> None:
     impure = ("50 *", "int(__import__('os').environ['PRICE']) *")
     monkeypatch.setenv("PRICE", "50")
