@@ -79,10 +79,13 @@ class NextRequests(NamedTuple):
     Attributes:
         transaction: its id.
         by_step: what the builder of each such step gave.
+        has_drifted: it is decided, and this code fails the check for it: an earlier release let in
+            an edit after it had begun.
     """
 
     transaction: str
     by_step: dict[str, Built]
+    has_drifted: bool = False
 
 
 class Unfinished(NamedTuple):
@@ -140,7 +143,7 @@ def check_app(
         # Both are in the order of ids
         while last.transaction < replay.id:
             last = next(remaining, NextRequests(replay.id, {}))
-        replay.check(last.by_step if last.transaction == replay.id else {})
+        replay.check(last if last.transaction == replay.id else NextRequests(replay.id, {}))
 
 
 def next_requests(
@@ -148,7 +151,8 @@ def next_requests(
 ) -> Iterator[NextRequests]:
     """Build the requests that an app would still send, by id; the arguments are `check_app`'s."""
     for replay in _replays(place, app, after, starting):
-        yield NextRequests(replay.id, replay.next_requests())
+        requests = NextRequests(replay.id, replay.next_requests())
+        yield requests._replace(has_drifted=replay.has_drifted(requests))
 
 
 def unfinished_in(log: Snapshot) -> list[Unfinished]:
@@ -261,7 +265,9 @@ class _Replay:
             one.code in (ErrorCode.QUARANTINED, ErrorCode.SUSPECT) for one in stored.parked
         )
 
-    def check(self, previous: Mapping[str, Built]) -> None:
+    def check(self, previous: NextRequests) -> None:
+        if previous.has_drifted:
+            self._is_defined = False
         self._check_steps()
         if self._is_quarantined:
             return
@@ -273,7 +279,15 @@ class _Replay:
                 if step.name in self._rows:
                     self._check_sent(step, context, self._rows[step.name])
                 elif self._is_defined and self._is_next(step):
-                    self._check_next(step, context, previous.get(step.name))
+                    self._check_next(step, context, previous.by_step.get(step.name))
+
+    def has_drifted(self, requests: NextRequests) -> bool:
+        try:
+            if self._decision is not None:
+                self.check(requests)
+        except DefiniteError:
+            return True
+        return False
 
     def next_requests(self) -> dict[str, Built]:
         found = {}

@@ -231,6 +231,18 @@ def test_a_builder_that_would_fail_under_both_codes_keeps_no_code_out(
     hostel.check(failing[1])
 
 
+@pytest.mark.parametrize("edit", [DEARER, REQUIRED_IN_INPUT])
+def test_an_edit_that_an_earlier_release_let_in_keeps_no_code_out(
+    hostel: Hostel, edit: Edit
+) -> None:
+    hostel.run("stuck")
+    hostel.forget_definitions()
+    hostel.check(edit)
+    hostel.run(edits=(edit,))
+    hostel.check(edit, ('== "stuck"', '== "nobody"'))
+    assert "number: Field required" in hostel.refusal(edit, REQUIRED_IN_RESULT)
+
+
 def test_the_code_that_served_last_is_never_locked_out(hostel: Hostel, monkeypatch) -> None:
     impure = ("50 *", "int(__import__('os').environ['PRICE']) *")
     monkeypatch.setenv("PRICE", "50")
