@@ -147,7 +147,7 @@ class StoredTransaction(Wire, frozen=True):
     resolved: list[Resolved] = []  # noqa: RUF012
     # The latest record of each step that waits
     waits: list[Parked] = []  # noqa: RUF012
-    # Only in a `TakeReply`: it began before a failover or restore that may have lost commits
+    # Reliable only in a `TakeReply`: it began before a failover or restore that may have lost data
     predates_loss: bool = False
 
 

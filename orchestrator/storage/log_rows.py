@@ -26,6 +26,7 @@ from raytx.orchestrator.core.records import (
     State,
     StoredTransaction,
 )
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Sql
 
 if TYPE_CHECKING:
@@ -115,14 +116,18 @@ def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction
             )
         )
     resolved = load_resolved(sql, transactions)
-    waits = load_waits(sql, [one.begun.transaction for one in found if not one.ended_ms])
-    if not resolved and not waits:
+    history = _parked_records(sql, [one.begun.transaction for one in found if not one.ended_ms])
+    waits = _waits_in(history)
+    # An operator's retry removes the mark, and a copy of the data knows of the loss only by it
+    held = {one.transaction for one in history if one.code == ErrorCode.FAILOVER}
+    if not resolved and not waits and not held:
         return found
     return [
         msgspec.structs.replace(
             one,
             resolved=resolved.get(one.begun.transaction, []),
             waits=waits.get(one.begun.transaction, []),
+            predates_loss=one.begun.transaction in held,
         )
         for one in found
     ]
@@ -151,17 +156,25 @@ def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
 
 def load_waits(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Parked]]:
     """By open transaction, the latest record of each step that waits on `NotYet`."""
+    return _waits_in(_parked_records(sql, transactions))
+
+
+def _parked_records(sql: Sql, transactions: Sequence[str]) -> list[Parked]:
     if not transactions:
-        return {}
+        return []
     rows = sql.rows_in(
         "SELECT p.sequence, r.data FROM parkings p JOIN records r ON r.sequence = p.sequence "
         "WHERE p.txn IN",
         transactions,
     )
+    records = (decode_record(data).record for _, data in sorted(rows))
+    return [record for record in records if isinstance(record, Parked)]
+
+
+def _waits_in(history: list[Parked]) -> dict[str, list[Parked]]:
     waits: dict[str, list[Parked]] = {}
-    for _, data in sorted(rows):
-        record = decode_record(data).record
-        if isinstance(record, Parked) and record.is_wait:
+    for record in history:
+        if record.is_wait:
             others = [one for one in waits.get(record.transaction, []) if one.step != record.step]
             waits[record.transaction] = [*others, record] if record.message else others
     return waits

@@ -251,7 +251,8 @@ class LogStore:
                 replace(
                     one,
                     recoveries=held[one.begun.transaction].recoveries,
-                    predates_loss=epoch_of(one.begun.transaction) < self.tables.loss_epoch,
+                    predates_loss=one.predates_loss
+                    or epoch_of(one.begun.transaction) < self.tables.loss_epoch,
                 )
                 for one in self.tables.stored(open_ids)
             ]

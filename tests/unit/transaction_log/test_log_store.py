@@ -417,3 +417,12 @@ def test_a_damaged_tail_is_refused(path: Path, damage: str, message: str) -> Non
 def test_another_log_is_refused(path: Path) -> None:
     with pytest.raises(DefiniteError, match="E_STORE_REFUSED"):
         LogStore(SqliteLogTables(path, "run", expected_uuid="f" * 32), "run", DAY)
+
+
+def test_a_transaction_that_a_failover_parked_is_flagged_after_its_retry_too(log: Log) -> None:
+    # A copy of the data has the mark, but not the history of the server that lost commits
+    log.take()
+    held, other = log.begin("held"), log.begin("other")
+    log.append(Parked(held, "", "E_FAILOVER", "why", NOW), Parked(held, "", "", "", NOW))
+    taken = log.take("second")
+    assert [stored(taken, txn).predates_loss for txn in (held, other)] == [True, False]
