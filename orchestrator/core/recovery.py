@@ -143,7 +143,8 @@ class Recovery:
     def allow_abort(self, txn: Transaction) -> None:
         """An operator cancels a transaction, even if its decision may be lost."""
         txn.decision_may_be_lost = False
-        self._release(txn)
+        if self._release(txn) and txn.saga is None:
+            self._mark_undefined(txn, None)
 
     def fits(self, subscriber: Subscriber, begun: Begun) -> bool:
         """Whether a caller means this transaction.

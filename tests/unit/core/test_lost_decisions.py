@@ -107,3 +107,9 @@ def test_a_retry_that_cannot_commit_is_parked_again_instead_of_aborted(cause: st
 
     again = vote(bench, vote(bench, act(bench, ActKind.RETRY)))
     assert [record.decision for record in again.records] == [Decision.COMMIT]
+
+
+def test_it_stays_parked_after_a_cancel_while_its_saga_is_not_deployed() -> None:
+    # Nothing can be rolled back yet, and without a mark it would hold up the watermark
+    cancelled = act(recovered(version=2), ActKind.CANCEL)
+    assert codes(cancelled) == [UNPARKED, ("Parked", "E_UNKNOWN_SAGA"), ("Decided", "E_CANCELLED")]
