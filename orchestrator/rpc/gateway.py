@@ -104,7 +104,7 @@ class Gateway:
         await self._endpoint.close()
         self._make_port.close()
         for _ in range(3):
-            # Connections that were ended or just accepted close in the event loop's next turns
+            # Connections that were ended close in the event loop's next turns
             await asyncio.sleep(0)
 
     async def _call(self, payload: bytes) -> bytes:

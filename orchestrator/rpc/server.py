@@ -114,7 +114,14 @@ class Endpoint:
         self.closed = True
         for listening in list(self._servers.values()):
             with contextlib.suppress(OSError):
-                (await listening).close()
+                server = await listening
+                # asyncio leaks a socket that it has accepted if the server closes before the
+                # socket's transport exists, so stop accepting a few turns earlier
+                for listener in server.sockets:
+                    asyncio.get_running_loop().remove_reader(listener.fileno())
+                for _ in range(3):
+                    await asyncio.sleep(0)
+                server.close()
         while self._sessions:
             for session in list(self._sessions):
                 session.end()
