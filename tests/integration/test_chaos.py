@@ -9,7 +9,11 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from integration.shop import running
+
+pytestmark = pytest.mark.slow
 
 COMMAND = [sys.executable, "-m", "raytx.loadgen.cli"]
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from integration.two_machines import Site, draw
 from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
 from raytx import connect
 from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
+
+pytestmark = pytest.mark.slow
 
 
 def test_actors_leave_a_node_that_is_cut_off_from_the_database(site: Site) -> None:

@@ -16,6 +16,8 @@ from raytx.orchestrator import Settings
 from raytx.orchestrator.deploy.ray_head import wait_for_warm_workers, worker_parents
 from raytx.orchestrator.deploy.warm_workers import WARM_WORKERS, unassigned_workers
 
+pytestmark = pytest.mark.slow
+
 ORDERS = 300
 SERVING_S = 30
 ROLES = ["orchestrator", "log", "inventory", "payment", "shipping", "notification"]

@@ -16,6 +16,8 @@ from raytx import DefiniteError, connect
 from raytx.orchestrator.deploy import reload
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
+pytestmark = pytest.mark.slow
+
 RUN_S_MAX = 120.0
 APP = """
 import asyncio

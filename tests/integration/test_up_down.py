@@ -33,6 +33,8 @@ from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
+pytestmark = pytest.mark.slow
+
 UP_S_MAX = 120.0
 BOOKS = {
     "stock": [{"sku": "A1", "quantity": 10_000_000}],
