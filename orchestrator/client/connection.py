@@ -542,12 +542,12 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
             )
         )
 
-    def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage]]:
+    def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage], int]:
         batch = _OUTCOMES.decode(answer)
         # Known here before any submit was refused
         for saga, full_ms in batch.full_ms.items():
             self._connection._full_until_s[self._shard, saga] = time.monotonic() + full_ms / 1000
-        return batch.conversation, batch.outcomes
+        return batch.conversation, batch.outcomes, batch.sent
 
     def deliver(self, results: list[OutcomeMessage]) -> None:
         self._connection._deliver(self._shard, results)

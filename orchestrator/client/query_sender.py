@@ -179,8 +179,8 @@ class _QueryChannel(Channel[QueryRequest, QueryReply]):
     def encode(self, operations: list[QueryRequest]) -> bytes:
         return encode(QueryBatch(SCHEMA_VERSION, operations))
 
-    def decode(self, answer: bytes) -> tuple[str, list[QueryReply]]:
-        return "", _REPLIES.decode(answer).replies
+    def decode(self, answer: bytes) -> tuple[str, list[QueryReply], int]:
+        return "", _REPLIES.decode(answer).replies, 0
 
     def deliver(self, results: list[QueryReply]) -> None:
         self._sender._deliver(self._service, results)

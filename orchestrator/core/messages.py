@@ -258,6 +258,8 @@ class OutcomeBatch(Wire, frozen=True):
     full_ms: dict[str, int] = {}
     # The session: see `raytx.orchestrator.rpc.batching.BatchingServer`
     conversation: str = ""
+    # How many outcomes the shard has sent in this session, these included
+    sent: int = 0
 
 
 B = TypeVar("B", CommandBatch, QueryBatch)

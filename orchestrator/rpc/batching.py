@@ -9,6 +9,10 @@ A server starts the operations and answers with the results that are ready. When
 another server answers than before (a successor, or one that has forgotten this client), the outcome
 of everything outstanding is unknown. The client sends it again, which is harmless since every
 operation is idempotent.
+
+A call that its client has given up on may still reach the server, and take results that nobody
+receives. So the server counts the results of a session, and a client that has received fewer also
+sends everything again.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ import uuid
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
+from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 from raytx.orchestrator.errors import IndefiniteError
@@ -71,8 +76,11 @@ class Channel(ABC, Generic[Op, Result]):
         """Make one call's payload; without operations, the call only collects results."""
 
     @abstractmethod
-    def decode(self, answer: bytes) -> tuple[str, list[Result]]:
-        """Return the session that an answer belongs to ("" for none) and its results."""
+    def decode(self, answer: bytes) -> tuple[str, list[Result], int]:
+        """Return an answer's session ("" for none), its results, and `BatchingServer.sent`.
+
+        The count may be 0 where the sender retries unanswered operations by itself.
+        """
 
     @abstractmethod
     def deliver(self, results: list[Result]) -> None:
@@ -100,6 +108,15 @@ class Channel(ABC, Generic[Op, Result]):
         """Learn of operations that are sent again unanswered: the server may run both copies."""
 
 
+@dataclass(slots=True)
+class _Tally:
+    """How many results of a session the server has sent, and how many have arrived."""
+
+    session_id: str
+    sent: int = 0
+    received: int = 0
+
+
 class BatchingClient(Generic[Op, Result]):
     """Sends operations to one server, on one event loop."""
 
@@ -109,6 +126,7 @@ class BatchingClient(Generic[Op, Result]):
         self._unsent: dict[Hashable, Op] = {}
         self._calls: set[asyncio.Task[None]] = set()
         self._session_id = ""
+        self._tally = _Tally("")
         # The batches of the calls under way that carry operations, by their `id`
         self._carrying: dict[int, list[Op]] = {}
         # Moving average of how long such a call takes
@@ -223,6 +241,11 @@ class BatchingClient(Generic[Op, Result]):
 
     def _ended(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
+        tally = self._tally
+        # While a call is under way, the missing results may be in its answer
+        if tally.received < tally.sent and not self._calls:
+            tally.received = tally.sent
+            self._send_again()
         self._pump()
         if not call.cancelled() and (error := call.exception()) is not None:
             # A bug in `encode`, `decode` or `deliver`: the event loop's exception handler reports
@@ -250,7 +273,12 @@ class BatchingClient(Generic[Op, Result]):
             self._gathered = None
 
     def _settle(self, answer: bytes, batch: list[Op]) -> None:
-        session_id, results = self._channel.decode(answer)
+        session_id, results, sent = self._channel.decode(answer)
+        if sent:
+            if session_id != self._tally.session_id:
+                self._tally = _Tally(session_id)
+            self._tally.sent = max(self._tally.sent, sent)
+            self._tally.received += len(results)
         key_of, settles, outstanding = self._channel.key, self._channel.settles, self._outstanding
         for result in results:
             key = key_of(result)
@@ -315,7 +343,7 @@ class BatchingClient(Generic[Op, Result]):
 class _Peer(Generic[Result]):
     """What the server keeps for one client."""
 
-    __slots__ = ("fresh", "ready", "seen_s", "session_id", "waiting")
+    __slots__ = ("fresh", "ready", "seen_s", "sent", "session_id", "waiting")
 
     def __init__(self) -> None:
         self.session_id = uuid.uuid4().hex
@@ -324,6 +352,7 @@ class _Peer(Generic[Result]):
         self.ready: list[Result] = []
         self.waiting: deque[asyncio.Future[list[Result]]] = deque()
         self.seen_s = 0.0
+        self.sent = 0
 
 
 class BatchingServer(Generic[Result]):
@@ -358,6 +387,11 @@ class BatchingServer(Generic[Result]):
         """Return the id of a client's session, "" if there is none."""
         peer = self._peers.get(peer_name)
         return "" if peer is None else peer.session_id
+
+    def sent(self, peer_name: str) -> int:
+        """Return how many results the calls of a client's session have taken so far."""
+        peer = self._peers.get(peer_name)
+        return 0 if peer is None else peer.sent
 
     async def collect(self, peer_name: str, *, empty: bool = False) -> list[Result]:
         """Return results for a client as soon as there are some.
@@ -414,6 +448,7 @@ class BatchingServer(Generic[Result]):
         """Take the results that are ready, as far as they fit into an answer."""
         count = count_that_fits(peer.ready, self._size, BATCH_BYTES_MAX) if peer.ready else 0
         portion, peer.ready = peer.ready[:count], peer.ready[count:]
+        peer.sent += count
         return portion
 
     def _release_older(self, peer: _Peer[Result]) -> None:

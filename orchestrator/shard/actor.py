@@ -138,11 +138,8 @@ class Shard(Actor):
         except Exception as error:  # noqa: BLE001 - part of the batch may be handled: recover from the log
             self._failed(error)
         outcomes = await self._clients.collect(batch.client, empty=batch.empty)
-        return encode(
-            OutcomeBatch(
-                SCHEMA_VERSION, outcomes, self._core.full_ms, self._clients.session_id(batch.client)
-            )
-        )
+        session_id, sent = self._clients.session_id(batch.client), self._clients.sent(batch.client)
+        return encode(OutcomeBatch(SCHEMA_VERSION, outcomes, self._core.full_ms, session_id, sent))
 
     async def inquire(self, payload: bytes) -> bytes:
         """Tell a service what to do with undecided rows: a commit or rollback for each decided one.
@@ -524,9 +521,9 @@ class ServiceChannel(Channel[Command, Reply]):
             )
         )
 
-    def decode(self, answer: bytes) -> tuple[str, list[Reply]]:
+    def decode(self, answer: bytes) -> tuple[str, list[Reply], int]:
         batch = _REPLIES.decode(answer)
-        return batch.conversation, batch.replies
+        return batch.conversation, batch.replies, 0
 
     def deliver(self, results: list[Reply]) -> None:
         shard = self._shard

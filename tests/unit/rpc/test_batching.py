@@ -34,7 +34,8 @@ class Port:
         self.arrived = asyncio.Event()
         responder = self.responder
         results = await responder.collect("peer", empty=not ops)
-        return repr((responder.session_id("peer"), [tuple(r) for r in results])).encode()
+        session_id, sent = responder.session_id("peer"), responder.sent("peer")
+        return repr((session_id, [tuple(r) for r in results], sent)).encode()
 
 
 class OpChannel(Channel[Op, Op]):
@@ -46,9 +47,9 @@ class OpChannel(Channel[Op, Op]):
     def encode(self, operations: list[Op]) -> bytes:
         return repr([tuple(one) for one in operations]).encode()
 
-    def decode(self, answer: bytes) -> tuple[str, list[Op]]:
-        conversation, results = eval(answer.decode())
-        return conversation, [Op(*pair) for pair in results]
+    def decode(self, answer: bytes) -> tuple[str, list[Op], int]:
+        conversation, results, sent = eval(answer.decode())
+        return conversation, [Op(*pair) for pair in results], sent
 
     def deliver(self, results: list[Op]) -> None:
         self._delivered.extend(results)
@@ -333,4 +334,48 @@ async def test_a_responder_that_has_forgotten_its_caller_is_sent_everything_agai
     # As for a client that was silent for too long
     port.responder.drop("peer")
     await until(lambda: [Op("b")] in port.calls)
+    await caller.close()
+
+
+async def test_an_operation_is_sent_again_if_an_abandoned_call_takes_its_result(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr(batching, "HOLD_S_MAX", 0.01)
+    port, delivered, lost = Port(), [], []
+    caller = caller_of(port, delivered, lost)
+    caller.send([Op("a")])
+    await until(lambda: port.calls)
+    # A call that failed long ago arrives now, and displaces the one that waits
+    abandoned = asyncio.create_task(port.responder.collect("peer"))
+    await asyncio.sleep(0)
+    port.responder.put("peer", [Op("a")])
+    assert await abandoned == [Op("a")]
+    await until(lambda: port.calls.count([Op("a")]) == 2)
+    port.responder.put("peer", [Op("a")])
+    await until(lambda: delivered)
+    assert (delivered, lost, caller.outstanding) == ([Op("a")], [], 0)
+    await caller.close()
+
+
+async def test_a_result_whose_answer_is_overtaken_is_not_missing() -> None:
+    port, delivered, arrives = Port(), [], asyncio.Event()
+    call = port.call
+
+    async def first_is_slow(payload: bytes) -> bytes:
+        answer = await call(payload)
+        if b"first" in answer:
+            await arrives.wait()
+        return answer
+
+    port.call = first_is_slow
+    caller = caller_of(port, delivered)
+    for name in ("first", "second"):
+        caller.send([Op(name)])
+        await until(lambda name=name: [Op(name)] in port.calls)
+        port.responder.put("peer", [Op(name)])
+    await until(lambda: len(caller._calls) == 1)
+    arrives.set()
+    await until(lambda: not caller._calls)
+    assert delivered == [Op("second"), Op("first")]
+    assert port.calls == [[Op("first")], [Op("second")]]
     await caller.close()

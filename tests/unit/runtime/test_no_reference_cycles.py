@@ -136,8 +136,8 @@ async def test_an_exchange_leaves_none() -> None:
         key = int
         encode, deliver = msgspec.msgpack.encode, received.extend
 
-        def decode(self, answer: bytes) -> tuple[str, list[int]]:
-            return "", msgspec.msgpack.decode(answer)
+        def decode(self, answer: bytes) -> tuple[str, list[int], int]:
+            return "", msgspec.msgpack.decode(answer), 0
 
         def settles(self, _result: int, _operation: int) -> bool:
             return True
