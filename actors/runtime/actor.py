@@ -48,10 +48,10 @@ from raytx.orchestrator.core.messages import (
     decode_batch,
 )
 from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import FaultSettings, Transport
+from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
-from raytx.orchestrator.rpc.transport import service_actor
+from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
 from raytx.orchestrator.runtime.actor import Actor, Process
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -60,7 +60,6 @@ from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.values.codec import encode_plain
 
 if TYPE_CHECKING:
-    from collections import Counter
     from collections.abc import Callable, Mapping
 
     from raytx.actors.runtime.ledger import Key
@@ -183,10 +182,12 @@ class ServiceActor(Actor):
         super().__init__(name, spec.deployment, spec.settings, methods, process)
         self._monotonic_s = process.monotonic_s
         self._spec = spec
-        self._owner = owner or _remote_owners(
-            spec.deployment, self._settings.transport, self._endpoint.refused
+        self._owner = owner or RemoteOwners(
+            process.port_maker(spec.deployment, self._settings.transport, self._endpoint.refused)
         )
-        self._server: BatchingServer[Reply] = BatchingServer(lambda reply: len(reply.result))
+        self._server: BatchingServer[Reply] = BatchingServer(
+            lambda reply: len(reply.result), process.new_id
+        )
         self._in_doubt = InDoubtTracker(self._settings.in_doubt_after_ms)
         self._retention = Retention()
         self._pending: list[Work] = []
@@ -660,13 +661,6 @@ def load_service(spec: ParticipantSpec) -> Participant:
     if found is None:
         raise DefiniteError(ErrorCode.CONFIG, f"app {spec.app!r} has no service {spec.name!r}")
     return found
-
-
-def _remote_owners(deployment: str, transport: Transport, refused: Counter[str]) -> OwnerPort:
-    from raytx.orchestrator.rpc.ray_calls import port_maker  # noqa: PLC0415 - ray is slow to import, and readers of databases do not need it
-    from raytx.orchestrator.rpc.transport import RemoteOwners  # noqa: PLC0415
-
-    return RemoteOwners(port_maker(deployment, transport, refused))
 
 
 def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:

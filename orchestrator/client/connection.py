@@ -143,6 +143,8 @@ class Connection:
         service_port: makes the port for the queries of a service, by its name.
         waiting_max: how many requests may be unanswered; more submits are refused.
         release: closes the ports' connections, on the event loop. `close` returns its result.
+        loop: a running loop to use instead of a thread; `run` and `close` need the thread.
+        name: identifies this client at the shards; random by default.
     """
 
     def __init__(
@@ -153,6 +155,8 @@ class Connection:
         service_port: Callable[[str], Port] | None = None,
         waiting_max: int = WAITING_MAX,
         release: Callable[[], Coroutine[Any, Any, bool]] | None = None,
+        loop: asyncio.AbstractEventLoop | None = None,
+        name: str = "",
     ) -> None:
         self._shards = shards
         self._port = port
@@ -166,7 +170,7 @@ class Connection:
         self._admission_timer: asyncio.TimerHandle | None = None
         # Until when each submit may wait for room, by number; moved to the queue by `_flush`
         self._admission_ends_s: dict[int, float] = {}
-        self._name = uuid.uuid4().hex
+        self._name = name or uuid.uuid4().hex
         self._numbers = itertools.count(1)
         self._handles: dict[int, Handle] = {}
         self._sagas: dict[int, str] = {}
@@ -178,13 +182,16 @@ class Connection:
         self._lock = threading.Lock()
         self._woken = False
         self._closed, self._failure = False, ""
-        self._loop = uvloop.new_event_loop()
+        self._loop = loop or uvloop.new_event_loop()
+        # uvloop's own clock advances only between callbacks
+        self._now_s = time.monotonic if loop is None else loop.time
         self._loop.set_exception_handler(self._uncaught)
         self._thread = threading.Thread(target=self._run, name="raytx-client", daemon=True)
-        self._clients: list[BatchingClient[Request, OutcomeMessage]] = []
+        self._clients = [self._make_client(shard) for shard in range(shards)]
         self.queries = QuerySender(self._loop, service_port or _no_queries)
         self._closing: set[asyncio.Task[None]] = set()
-        self._thread.start()
+        if loop is None:
+            self._thread.start()
 
     @property
     def waiting(self) -> int:
@@ -204,7 +211,7 @@ class Connection:
             )
         if self._full_until_s:
             shard = partition_of_key(key) % self._shards
-            left_s = self._full_until_s.get((shard, saga), 0.0) - time.monotonic()
+            left_s = self._full_until_s.get((shard, saga), 0.0) - self._now_s()
             if left_s > 0:
                 return OverloadedError(
                     f"shard {shard} has said that it is full for {saga}", int(left_s * 1000) + 1
@@ -213,7 +220,7 @@ class Connection:
             until_s, why = self._down_until_s.get(
                 (partition_of_key(key) % self._shards, saga), (0.0, "")
             )
-            left_s = until_s - time.monotonic()
+            left_s = until_s - self._now_s()
             if left_s > 0:
                 return RefusedForNowError(ErrorCode.UNAVAILABLE, why, int(left_s * 1000) + 1)
         return None
@@ -249,7 +256,7 @@ class Connection:
             if isinstance(request, SubmitRequest):
                 self._sagas[number] = request.saga
                 if wait_ms:
-                    self._admission_ends_s[number] = time.monotonic() + wait_ms / 1000
+                    self._admission_ends_s[number] = self._now_s() + wait_ms / 1000
             self._queue.append(request)
             wake, self._woken = not self._woken, True
         if wake:
@@ -338,7 +345,6 @@ class Connection:
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
-        self._clients = [self._make_client(shard) for shard in range(self._shards)]
         self._loop.run_forever()
 
     def _uncaught(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -405,7 +411,7 @@ class Connection:
 
         A timer calls it again when that may change.
         """
-        now_s = time.monotonic()
+        now_s = self._now_s()
         room = self._waiting_max - (len(self._handles) - len(self._admission))
         if admitted := self._admission.take(room, now_s):
             self._send([*admitted])
@@ -493,12 +499,12 @@ class Connection:
         return (
             message.code == ErrorCode.OVERLOADED
             and message.number in self._admission
-            and self._admission.put_back(message.number, time.monotonic())
+            and self._admission.put_back(message.number, self._now_s())
         )
 
     def _note_refusal(self, shard: int, saga: str, message: OutcomeMessage) -> None:
         """Remember until when a shard is full, or lacks a service."""
-        until_s = time.monotonic() + message.retry_after_ms / 1000
+        until_s = self._now_s() + message.retry_after_ms / 1000
         if message.code == ErrorCode.OVERLOADED:
             self._full_until_s[shard, saga] = until_s
         elif message.code == ErrorCode.UNAVAILABLE:
@@ -546,7 +552,9 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
         batch = _OUTCOMES.decode(answer)
         # Known here before any submit was refused
         for saga, full_ms in batch.full_ms.items():
-            self._connection._full_until_s[self._shard, saga] = time.monotonic() + full_ms / 1000
+            self._connection._full_until_s[self._shard, saga] = (
+                self._connection._now_s() + full_ms / 1000
+            )
         return batch.conversation, batch.outcomes, batch.sent
 
     def deliver(self, results: list[OutcomeMessage]) -> None:

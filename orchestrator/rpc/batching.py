@@ -345,8 +345,8 @@ class _Peer(Generic[Result]):
 
     __slots__ = ("fresh", "ready", "seen_s", "sent", "session_id", "waiting")
 
-    def __init__(self) -> None:
-        self.session_id = uuid.uuid4().hex
+    def __init__(self, session_id: str) -> None:
+        self.session_id = session_id
         # Whether it has not called yet
         self.fresh = True
         self.ready: list[Result] = []
@@ -364,15 +364,20 @@ class BatchingServer(Generic[Result]):
 
     Args:
         size: about how many bytes a result adds to an answer.
+        new_id: names a session.
 
     Attributes:
         busy: whether a batch is being made durable. Then a newer call does not make an older one
             return empty, since results are about to be ready.
     """
 
-    def __init__(self, size: Callable[[Result], int] = lambda _: 0) -> None:
+    def __init__(
+        self,
+        size: Callable[[Result], int] = lambda _: 0,
+        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+    ) -> None:
         self.busy = False
-        self._size = size
+        self._size, self._new_id = size, new_id
         self._peers: dict[str, _Peer[Result]] = {}
 
     def open(self, peer_name: str) -> None:
@@ -380,7 +385,7 @@ class BatchingServer(Generic[Result]):
         if peer_name not in self._peers:
             now_s = asyncio.get_running_loop().time()
             self._drop_idle(now_s)
-            self._peers[peer_name] = _Peer()
+            self._peers[peer_name] = _Peer(self._new_id())
             self._peers[peer_name].seen_s = now_s
 
     def session_id(self, peer_name: str) -> str:

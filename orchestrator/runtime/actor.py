@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import time
+import uuid
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import msgspec
@@ -13,6 +14,7 @@ import msgspec
 from raytx.orchestrator.core.settings import unpack_settings
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
+from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
@@ -20,9 +22,11 @@ from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 
 if TYPE_CHECKING:
+    from collections import Counter
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
-    from raytx.orchestrator.core.settings import LogLevel
+    from raytx.orchestrator.core.settings import LogLevel, Transport
+    from raytx.orchestrator.rpc.transport import MakePort
 
 # Python's own thresholds suit small programs: they would start hundreds of collections a second
 GC_THRESHOLDS = (100_000, 50, 100)
@@ -47,6 +51,22 @@ class Process:
     def wall_ms(self) -> int:
         """Return the time of the wall clock, in Unix ms."""
         return time.time_ns() // 1_000_000
+
+    def new_id(self) -> str:
+        """Return a name that no other incarnation or session has."""
+        return uuid.uuid4().hex
+
+    def load_app(self, path: str) -> App:
+        return load_app(path)
+
+    def is_shared(self, data: str) -> bool:
+        """Return whether the data is on a server, which may fail over."""
+        return place_at(data).is_shared
+
+    def port_maker(self, deployment: str, transport: Transport, refused: Counter[str]) -> MakePort:
+        from raytx.orchestrator.rpc.ray_calls import port_maker  # noqa: PLC0415 - ray is slow to import, and readers of databases do not need it
+
+        return port_maker(deployment, transport, refused)
 
     def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
         """Write this process's events to its file and to stderr."""

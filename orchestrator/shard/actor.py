@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 import traceback
-import uuid
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -47,20 +45,19 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
-from raytx.orchestrator.rpc.ray_calls import port_maker
 from raytx.orchestrator.rpc.transport import (
     RemoteLog,
     call_until_answered,
     service_actor,
     shard_actor,
 )
-from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.shard.log_load import Found, Loader
 from raytx.orchestrator.shard.metrics import ShardMeter
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.telemetry.event_log import configure_logging, debug_enabled, log_event
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 
 if TYPE_CHECKING:
     from raytx.orchestrator.shard.tracing import ShardSpans
@@ -95,20 +92,22 @@ class ShardSpec(msgspec.Struct, frozen=True):
 class Shard(Actor):
     """The actor; its constructor starts the recovery, so a restarted shard serves by itself."""
 
-    def __init__(self, spec: ShardSpec) -> None:
+    def __init__(self, spec: ShardSpec, process: Process | None = None) -> None:
         methods = {"exchange": self.exchange, "inquire": self.inquire}
-        super().__init__(shard_actor(spec.index), spec.deployment, spec.settings, methods)
+        super().__init__(shard_actor(spec.index), spec.deployment, spec.settings, methods, process)
         self._spec = spec
-        self._incarnation = uuid.uuid4().hex
+        self._incarnation = self._process.new_id()
         self._restarts = 0
-        self._make_port = port_maker(
+        self._make_port = self._process.port_maker(
             spec.deployment, self._settings.transport, self._endpoint.refused
         )
         self._log = RemoteLog(self._make_port)
-        self._clients: BatchingServer[OutcomeMessage] = BatchingServer(_result_bytes)
+        self._clients: BatchingServer[OutcomeMessage] = BatchingServer(
+            _result_bytes, self._process.new_id
+        )
         self._services: dict[str, BatchingClient[Command, Reply]] = {}
         self._exempt: list[str] = []
-        self._clock_base_ms = time.time_ns() // 1_000_000 - time.monotonic_ns() // 1_000_000
+        self._clock_base_ms = self._process.wall_ms() - round(self._process.monotonic_s() * 1_000)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
         self._checking: set[int] = set()
@@ -208,9 +207,9 @@ class Shard(Actor):
         )
 
     async def _recover(self) -> None:
-        place = place_at(self._spec.data_dir)
-        configure_logging(self._name, place.path, self._settings.log_level)
-        app = load_app(self._spec.app)
+        is_shared = self._process.is_shared(self._spec.data_dir)
+        self._process.configure_logging(self._name, self._spec.data_dir, self._settings.log_level)
+        app = self._process.load_app(self._spec.app)
         self._spans = self._open_spans()
         self._core = Coordinator(
             {(saga.name, saga.version): saga for saga in app.sagas},
@@ -225,7 +224,7 @@ class Shard(Actor):
         for service in app.services:
             port = self._make_port(service_actor(service.name), "exchange")
             self._services[service.name] = BatchingClient(port, ServiceChannel(self, service.name))
-        if place.is_shared:
+        if is_shared:
             self._spawn(self._watch_database())
         partitions = list(range(self._spec.index, PARTITIONS, self._spec.shards))
         request = TakeRequest(
@@ -244,7 +243,7 @@ class Shard(Actor):
                 code=ErrorCode.FENCED,
                 message="the log belongs to another run of the deployment: this process ends",
             )
-            os._exit(1)
+            self._process.end(SupersededError("another process is this shard"))
         self._core.watermark_ms = taken.watermark_ms
         self._exempt = taken.exempt
         self._restarts = taken.restarts
@@ -263,7 +262,7 @@ class Shard(Actor):
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self._apply(self._core.take_partitions(epochs, taken.open, self._now_ms()))
         self._start_serving()
-        if place.is_shared:
+        if is_shared:
             self._spawn(self._confirm())
             self._spawn(self._confirm_regularly(self._confirm))
 
@@ -457,7 +456,7 @@ class Shard(Actor):
                 code=ErrorCode.FENCED,
                 message="this shard's partitions have a newer epoch: this process ends",
             )
-            os._exit(1)
+            self._process.end(SupersededError("another process is this shard"))
         elif ownership is Ownership.MOVED:
             if self._spans is not None:
                 self._spans.dropped(partition)
@@ -465,8 +464,8 @@ class Shard(Actor):
 
     def _now_ms(self) -> int:
         """The time for a call of the core, which also learns where the wall clock stands now."""
-        now_ms = self._clock_base_ms + time.monotonic_ns() // 1_000_000
-        self._core.clock_step_ms = time.time_ns() // 1_000_000 - now_ms
+        now_ms = self._clock_base_ms + round(self._process.monotonic_s() * 1_000)
+        self._core.clock_step_ms = self._process.wall_ms() - now_ms
         return now_ms
 
     def _set_timer(self) -> None:

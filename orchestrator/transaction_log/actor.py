@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
@@ -17,15 +16,16 @@ from raytx.orchestrator.core.records import (
     Act,
     AppendRequest,
     LoadRequest,
+    StoredTransaction,
     TakeRequest,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
-from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor
+from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.metrics import log_metrics
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -69,6 +69,19 @@ class _Registration(msgspec.Struct, frozen=True):
 _REGISTRATION = msgspec.msgpack.Decoder(_Registration)
 
 
+class LogProcess(Process):
+    """The process of the log, with its database."""
+
+    def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
+        """Open the log as its new owner."""
+        return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
+
+    def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction]:
+        """Read from a snapshot, which also has what a successor has written."""
+        with closing(LogReader(place_at(spec.data_dir).read_log())) as reader:
+            return reader.load(request.keys, request.transactions)
+
+
 class TransactionLog(Actor):
     """Makes decisions durable and records who owns which partition; an asynchronous Ray actor.
 
@@ -81,7 +94,9 @@ class TransactionLog(Actor):
         spec: where the log lies and for which deployment it is.
     """
 
-    def __init__(self, spec: LogSpec) -> None:
+    _process: LogProcess
+
+    def __init__(self, spec: LogSpec, process: LogProcess | None = None) -> None:
         super().__init__(
             LOG_ACTOR,
             spec.deployment,
@@ -95,13 +110,13 @@ class TransactionLog(Actor):
                 "pauses": self.pauses,
                 "waiting_for": self.waiting_for,
             },
+            process or LogProcess(),
         )
-        self._run = spec.run
-        self._place = place_at(spec.data_dir)
+        self._spec = spec
         self._store: LogStore
         self._writer: LogWriter
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="log-reader")
-        self._since_ms = _now_ms()
+        self._since_ms = self._process.wall_ms()
         # Why the server did not let it open the store
         self._unavailable = ""
         self._losses: list[Loss] = []
@@ -149,7 +164,9 @@ class TransactionLog(Actor):
         """
         request = _TAKE.decode(payload)
         _check_schema(request.schema)
-        reply = await (await self._serving()).call(lambda store: store.take(request, _now_ms()))
+        reply = await (await self._serving()).call(
+            lambda store: store.take(request, self._process.wall_ms())
+        )
         log_event(
             "partitions_taken",
             status="open",
@@ -209,7 +226,9 @@ class TransactionLog(Actor):
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT, "name either a saga or a service to pause or to resume"
             )
-        changed = await (await self._serving()).call(lambda store: store.pause(act, _now_ms()))
+        changed = await (await self._serving()).call(
+            lambda store: store.pause(act, self._process.wall_ms())
+        )
         if changed:
             if act.kind is ActKind.PAUSE:
                 log_event(
@@ -273,10 +292,10 @@ class TransactionLog(Actor):
         return log_metrics(
             self._endpoint.refused,
             self._since_ms,
-            self._place,
+            place_at(self._spec.data_dir),
             self._store if serving else None,
             self._writer if serving else None,
-            losses=[one for one in self._losses if one.is_recent(_now_ms())],
+            losses=[one for one in self._losses if one.is_recent(self._process.wall_ms())],
         )
 
     async def _serving(self) -> LogWriter:
@@ -287,9 +306,9 @@ class TransactionLog(Actor):
 
     async def _recover(self) -> None:
         try:
-            configure_logging("log", self._place.path, self._settings.log_level)
+            self._process.configure_logging("log", self._spec.data_dir, self._settings.log_level)
             self._store = await self._open_with_retries(self._open)
-            self._writer = LogWriter(self._store, self._failed)
+            self._writer = LogWriter(self._store, self._failed, self._process)
         except DefiniteError as error:
             self._state, self._detail = "refused", error.message
             self._opened.set()
@@ -314,8 +333,9 @@ class TransactionLog(Actor):
     async def _open(self) -> LogStore | None:
         """Open the log; None while its disk is full or its server does not answer."""
         try:
-            tables = await asyncio.to_thread(self._place.open_log, self._run)
-            return await asyncio.to_thread(LogStore, tables, self._run, self._settings.retention_ms)
+            return await asyncio.to_thread(
+                self._process.open_log, self._spec, self._settings.retention_ms
+            )
         except StoreFullError as error:
             if not self._detail:
                 log_event("disk_full", level="ERROR", code=ErrorCode.NOT_READY, message=str(error))
@@ -335,19 +355,20 @@ class TransactionLog(Actor):
     async def _read_losses(self) -> None:
         """Once is enough: a loss ends this process."""
         self._losses = await call_until_answered(
-            lambda: asyncio.to_thread(self._place.losses), OPEN_RETRY_S
+            lambda: asyncio.to_thread(place_at(self._spec.data_dir).losses), OPEN_RETRY_S
         )
 
     def _load(self, request: LoadRequest) -> bytes:
-        with closing(LogReader(self._place.read_log())) as reader:
-            return msgspec.msgpack.encode(reader.load(request.keys, request.transactions))
+        return msgspec.msgpack.encode(self._process.load(self._spec, request))
 
     async def _purge(self) -> None:
         while True:
             await asyncio.sleep(PURGE_EVERY_S)
             try:
                 while (
-                    await self._writer.call(lambda store: store.purge(_now_ms(), PURGE_LIMIT))
+                    await self._writer.call(
+                        lambda store: store.purge(self._process.wall_ms(), PURGE_LIMIT)
+                    )
                     == PURGE_LIMIT
                 ):
                     # Appends that wait are written between two calls.
@@ -362,7 +383,3 @@ def _check_schema(schema: int) -> None:
             ErrorCode.INVALID_INPUT,
             f"schema {schema} is newer than this log's {RECORD_SCHEMA}: upgrade the log first",
         )
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

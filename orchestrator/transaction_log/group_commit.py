@@ -6,14 +6,14 @@ An append that arrives while nothing is being written starts at once.
 from __future__ import annotations
 
 import asyncio
-import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.storage.tables import StoreFullError
-from raytx.orchestrator.storage.writer_thread import SHORT_MAX, Writer
+from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
@@ -53,13 +53,18 @@ class LogWriter:
         records: how many records each commit of appends had.
     """
 
-    def __init__(self, store: LogStore, failed: Callable[[BaseException], None]) -> None:
-        self._store = store
+    def __init__(
+        self,
+        store: LogStore,
+        failed: Callable[[BaseException], None],
+        process: Process | None = None,
+    ) -> None:
+        self._store, self._process = store, process or Process()
         self.appended, self.records = 0, Histogram()
         self._loop = asyncio.get_running_loop()
         self._next = _Group()
         self._busy = False
-        self._writer = Writer("log-writer", failed)
+        self._writer = self._process.make_writer("log-writer", failed)
 
     @property
     def jobs(self) -> ProgressCounter:
@@ -117,7 +122,7 @@ class LogWriter:
             (future, self._work(partial(job, self._store))) for job, future in group.jobs
         ]
         if group.requests:
-            now_ms = time.time_ns() // 1_000_000
+            now_ms = self._process.wall_ms()
             replies = self._work(partial(self._store.append, group.requests, now_ms))
             if isinstance(replies, IndefiniteError):
                 replies = [replies] * len(group.waiting)

@@ -34,9 +34,15 @@ LEDGER: Final = (
         (
             Edit(
                 f"{_RUNNER}._handle",
+                "retention = self._store.retention",
+                "retention = self._store.retention\n"
+                "    row = None if vars(self).pop(str(key), False) else row",
+            ),
+            Edit(
+                f"{_RUNNER}._handle",
                 "if run is None:",
                 "if action is Action.LATE_PREPARE:\n"
-                "        self._store.rows.pop((command.transaction, command.step), None)\n"
+                "        vars(self)[str(key)] = True\n"
                 "    if run is None:",
             ),
         ),

@@ -11,7 +11,7 @@ _CORE, _PROTOCOL = (
     "raytx.orchestrator.core.two_phase_commit:TwoPhaseCommit",
 )
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
-_SHARD = "raytx.orchestrator.testing.simulation.shard:SimulatedShard"
+_SHARD = "raytx.orchestrator.shard.actor:Shard"
 _PRESUMED_ABORT = Edit(
     f"{_CORE}.inquire",
     "absent.append(inquiry)",
@@ -166,9 +166,9 @@ DOUBT: Final = (
                 "self._open.epochs.get(partition_of(inquiry.transaction), 0)",
                 "inquiry.epoch",
             ),
-            Edit(f"{_SHARD}.on_inquire", "if not self.serving:", "if False:"),
+            Edit(f"{_SHARD}.inquire", 'if self._state != "serving":', "if False:"),
             Edit(
-                f"{_SHARD}.on_inquire",
+                f"{_SHARD}.inquire",
                 "i for i in inquiries if i.epoch <= ",
                 "i for i in inquiries if True or i.epoch <= ",
             ),
@@ -221,42 +221,45 @@ ANSWERS: Final = (
     ),
 )
 
+_DURABLE = "raytx.orchestrator.shard.log_append:Appender._durable"
 APPENDS: Final = (
     Bug(
         "a repeated append has more records",
-        "a repeat includes the records that wait, and any attempt's answer counts",
+        "a retry includes the records that wait, which also stay in the queue",
         "65",
         (
             Edit(
-                f"{_SHARD}._append_now",
-                "self._sequence += 1",
-                "self._sequence += 1\n        batch.extend(self._queue)\n"
-                "        records.extend(EpochRecord(self.core.epochs["
-                "partition_of(r.transaction)], r) for r in self._queue)\n"
-                "        self._queue.clear()",
+                _DURABLE,
+                "await asyncio.sleep(delay_s)",
+                "await asyncio.sleep(delay_s); records = [*records, "
+                "*(EpochRecord(self._epochs[partition_of(r.transaction)], r) "
+                "for r in self._queue)]",
             ),
-            Edit(f"{_SHARD}._append_until_answered", "self.forget_call(number)", "pass"),
         ),
     ),
     Bug(
         "any attempt's answer counts",
-        "the answer to an earlier attempt counts for the repeated append",
+        "a retry keeps its sequence number, and the answer that it was dropped counts",
         "65 36-37",
-        (Edit(f"{_SHARD}._append_until_answered", "self.forget_call(number)", "pass"),),
+        (
+            Edit(
+                _DURABLE,
+                "await asyncio.sleep(delay_s)",
+                "await asyncio.sleep(delay_s); self._sequence -= 1",
+            ),
+            Edit(_DURABLE, "if not reply.dropped:", "if True:"),
+        ),
     ),
     Bug(
         "an unanswered append counts as stored",
-        "an append without an answer counts as stored after a while",
+        "an append whose call fails counts as stored",
         "65 5",
         (
             Edit(
-                f"{_SHARD}._append_now",
-                "        self._append()\n\n    self._append_until",
-                "        self._append()\n\n"
-                "    self.after(700, lambda: self._appending and self._apply(self.core.appended("
-                "[(r, AppendResult(AppendStatus.STORED, r if hasattr(r, 'decision') else None)) "
-                "for r in batch], self.now_ms)))\n"
-                "    self._append_until",
+                _DURABLE,
+                "await asyncio.sleep(delay_s)",
+                "return AppendReply(1, [AppendResult(AppendStatus.STORED, "
+                "r.record if hasattr(r.record, 'decision') else None) for r in records])",
             ),
         ),
     ),

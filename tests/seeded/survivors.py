@@ -18,7 +18,7 @@ _CORE, _PROTOCOL = (
     "raytx.orchestrator.core.two_phase_commit:TwoPhaseCommit",
 )
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
-_SHARD = "raytx.orchestrator.testing.simulation.shard:SimulatedShard"
+_APPENDER = "raytx.orchestrator.shard.log_append:Appender"
 
 # (the mistake, why it breaks nothing)
 SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
@@ -115,16 +115,8 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "a second append leaves while the outcome of the first is unknown",
             "65",
             (
-                Edit(
-                    f"{_SHARD}._append_now",
-                    "if self._appending or not self._queue:",
-                    "if not self._queue:",
-                ),
-                Edit(
-                    f"{_SHARD}._append",
-                    "if self._appending or not self._queue:",
-                    "if not self._queue:",
-                ),
+                Edit(f"{_APPENDER}.add", "if self._running is None:", "if True:"),
+                Edit(f"{_APPENDER}._start", "if self._running is None and", "if"),
             ),
         ),
         (
@@ -253,7 +245,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "66 15",
             (
                 Edit(
-                    "raytx.orchestrator.testing.simulation.log:SimulatedLog.on_load",
+                    "raytx.orchestrator.testing.simulation.log:SimulatedLog.load",
                     "if superseded else",
                     "if False else",
                 ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -13,7 +14,7 @@ from raytx.orchestrator.core.records import RECORD_SCHEMA, TakeRequest, encode
 from raytx.orchestrator.testing import given
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.fault_options import Options
-from raytx.orchestrator.testing.simulation.process import Message
+from raytx.orchestrator.testing.simulation.process import Call, Message
 from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.simulator import run_opening
@@ -98,12 +99,13 @@ def test_the_wrong_shard_has_its_caller_ask_again(occurred: Occurred) -> None:
     cluster = running(shards=2)
     key = next(f"k{n}" for n in range(9) if partition_of_key(f"k{n}") % 2)
     # As a caller sees it that has not heard of the second shard
-    cluster.shards = 1
+    client = cluster.client
+    client.loop.run(client.connection.move, 1, 100)
     submit(cluster, key)
     cluster.run_until(cluster.now_ms + 50)
     assert not cluster.answers
     assert "15" in marked(cluster)
-    cluster.shards = 2
+    client.loop.run(client.connection.move, 2, 100)
     settle(cluster)
     assert [told.outcome.status for told in cluster.answers] == [OutcomeStatus.COMMITTED]
     occurred("15")
@@ -117,8 +119,10 @@ def test_taking_partitions_again_returns_nothing_that_the_shard_has_begun(
     cluster.run_until(cluster.now_ms + 6)
     shard, log = cluster.roles["shard-0"], cluster.roles["log"]
     transaction = only_transaction(cluster)
-    take = encode(TakeRequest(RECORD_SCHEMA, 0, shard.name, shard.partitions, 1, shard.cluster.run))
-    cluster.send(Message(shard, "log", "take", cluster.next_call(), take))
+    take = encode(
+        TakeRequest(RECORD_SCHEMA, 0, shard.name, [*shard.partitions], 1, shard.cluster.run)
+    )
+    shard.loop.run(shard.loop.create_task, shard.call("log", "take", take))
     settle(cluster)
     assert "11" in marked(cluster)
     assert log.owner(partition_of_key("k")).epoch == epoch_of(transaction)
@@ -136,11 +140,12 @@ def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) 
     cluster.run_until(cluster.now_ms + 6)
     transaction = only_transaction(cluster)
     inquiry = msgspec.msgpack.encode([Inquiry(transaction, "flight", epoch_of(transaction))])
-    asked = Message(cluster.roles["flights"], zombie, "inquire", cluster.next_call(), inquiry)
-    sent = cluster.messages
-    cluster.run_as(zombie, lambda: zombie.handle(asked))
-    # It asks the log who owns the partition, and answers nothing
-    assert cluster.messages == sent + 1
+    flights = cluster.roles["flights"]
+    call = Call(flights, "shard-0", "inquire", flights.loop.create_future())
+    cluster.send(Message(flights, "shard-0", "inquire", call, inquiry))
+    with patch.object(SeededRandom, "hits", lambda _, kind, __: kind == "to zombie"):
+        cluster.run_until(cluster.now_ms + 2)
+    assert msgspec.msgpack.decode(call.answer.result()) == []
     settle(cluster)
     assert {"10c", "12"} <= marked(cluster)
     assert not zombie.alive

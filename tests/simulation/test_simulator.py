@@ -118,8 +118,8 @@ def test_a_row_that_is_settled_during_its_inquiry_raises_no_alarm() -> None:
     )
     simulator = Simulator(Workload(shop, "place_order"))
     with patch.object(UnknownTransactions, "still_unknown", lambda *_: True):
-        assert simulator.run(459, options).violation is not None
-    assert simulator.run(459, options).violation is None
+        assert simulator.run(26, options).violation is not None
+    assert simulator.run(26, options).violation is None
 
 
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:

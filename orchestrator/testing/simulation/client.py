@@ -1,34 +1,28 @@
-"""Simulated callers: they submit, repeat and cancel, and ask until they are answered."""
+"""Simulated callers on the production `Connection`: they submit, cancel and act as operators."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
-import msgspec
-
-from raytx.orchestrator.core.ids import partition_of, partition_of_key
+from raytx.orchestrator.client.connection import Connection, Request
+from raytx.orchestrator.client.handle import Handle
 from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
     ActKind,
     ActRequest,
     CancelRequest,
-    ClientBatch,
-    OutcomeBatch,
     OutcomeMessage,
     OutcomeStatus,
     SubmitRequest,
 )
 from raytx.orchestrator.core.records import Act, encode
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError
+from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
+from raytx.orchestrator.testing.simulation.process import Ports, SimulatedProcess
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-
-_OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
-ASK_AGAIN_MS = 700
-ASK_AGAIN_MS_MAX = 3_000
+ASK_AGAIN_S = 0.7
 
 
 class Answer(NamedTuple):
@@ -41,85 +35,84 @@ class Answer(NamedTuple):
 
 
 class SimulatedClient(SimulatedProcess):
-    """One process with several callers."""
+    """One process with several callers.
 
-    def __init__(self, cluster: SimulatedCluster, role: str, number: int) -> None:
-        super().__init__(cluster, role, number)
-        self._requests: dict[int, tuple[str, bytes, bool]] = {}
-        self._acts: set[int] = set()
-        self._next = 0
+    Attributes:
+        waiting: how many of them have no answer yet.
+    """
+
+    waiting = 0
+
+    def boot(self) -> None:
+        self.connection = Connection(
+            self.cluster.shards,
+            lambda shard: Ports(self)(shard_actor(shard), "exchange"),
+            loop=self.loop,
+            name=self.name,
+        )
 
     def submit(self, saga: str, key: str, payload: bytes, deadline_ms: int) -> None:
-        """Submit a transaction, and ask until its outcome is known."""
-        number = self._open(key, payload, cancel=False)
-        request = SubmitRequest(number, key, saga, payload, deadline_ms)
-        self._ask(
-            number, key, lambda: ClientBatch(SCHEMA_VERSION, self.name, [request]), ASK_AGAIN_MS
-        )
+        self.cluster.submits[key] += 1
+        self._begin(lambda number: SubmitRequest(number, key, saga, payload, deadline_ms))
 
     def cancel(self, key: str) -> None:
-        """Cancel a transaction by its key, and ask until that is answered."""
-        number = self._open(key, b"", cancel=True)
-        request = CancelRequest(number, key)
-        self._ask(
-            number, key, lambda: ClientBatch(SCHEMA_VERSION, self.name, [], [request]), ASK_AGAIN_MS
-        )
+        self._begin(lambda number: CancelRequest(number, key))
 
     def act(self, kind: ActKind, transaction: str, step: str, who: str, reason: str) -> None:
-        """Carry out an operator action on a transaction, and ask until it is answered."""
-        number = self._open("", b"", cancel=False)
-        self._acts.add(number)
-        request = ActRequest(number, kind, transaction, who, reason, self.cluster.wall_ms, step)
-        self._ask(
-            number,
-            transaction,
-            lambda: ClientBatch(SCHEMA_VERSION, self.name, [], acts=[request]),
-            ASK_AGAIN_MS,
-            partition_of(transaction),
-        )
+        at_ms = self.wall_ms()
+        self._begin(lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step))
 
     def pause(self, act: Act) -> None:
         """Pause or resume as an operator: first in the log, then in every shard."""
+        self.loop.run(self.loop.create_task, self._pause(act))
 
-        def changed(_: object) -> None:
-            for process in list(self.cluster.processes.values()):
-                if process.role.startswith("shard-"):
-                    self.mail(process, "learn", None)
+    async def _pause(self, act: Act) -> None:
+        await call_until_answered(partial(self.call, "log", "pause", encode(act)), ASK_AGAIN_S)
+        for shard in range(self.cluster.shards):
+            # A shard that misses this learns it with its next append
+            with suppress(IndefiniteError):
+                await self.call(shard_actor(shard), "learn", b"")
 
-        self.call("log", "pause", lambda: act, changed)
+    def _begin(self, make: Callable[[int], Request]) -> None:
+        self.waiting += 1
+        self.loop.run(self._ask, make)
 
-    @property
-    def waiting(self) -> bool:
-        """Whether a request is not answered yet."""
-        return bool(self._requests)
+    def _ask(self, make: Callable[[int], Request]) -> None:
+        handle = self.connection.request("", make, lambda handle: handle)
+        # On the loop, since a handle swallows the errors of its callbacks
+        handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
 
-    def on_outcomes(self, message: Message) -> None:
-        """Handle an `OutcomeBatch`."""
-        for outcome in _OUTCOMES.decode(message.body).outcomes:
-            if outcome.status is OutcomeStatus.RETRY or outcome.code == ErrorCode.UNAVAILABLE:
-                # It stays in `_requests`, so that `_ask` repeats it.
-                continue
-            request = self._requests.pop(outcome.number, None)
-            if request is not None and outcome.number not in self._acts:
-                key, payload, cancel = request
-                self.cluster.record_answer(Answer(key, payload, outcome, cancel))
-
-    def _open(self, key: str, payload: bytes, *, cancel: bool) -> int:
-        self._next += 1
-        self._requests[self._next] = (key, payload, cancel)
-        return self._next
-
-    def _ask(
-        self,
-        number: int,
-        key: str,
-        batch: Callable[[], ClientBatch],
-        again_ms: int,
-        partition: int | None = None,
-    ) -> None:
-        if number not in self._requests:
+    def _settled(self, make: Callable[[int], Request], handle: Handle) -> None:
+        """Record what the caller was told; after an indefinite error it asks again."""
+        request = make(handle.number)
+        try:
+            message = _as_message(handle)
+        except IndefiniteError:
+            self.cluster.submits[getattr(request, "key", "")] += 1
+            self.loop.call_later(ASK_AGAIN_S, self._ask, make)
             return
-        shard = (partition_of_key(key) if partition is None else partition) % self.cluster.shards
-        self.mail(f"shard-{shard}", "exchange", encode(batch()))
-        following_ms = min(again_ms * 2, ASK_AGAIN_MS_MAX)
-        self.after(again_ms, lambda: self._ask(number, key, batch, following_ms, partition))
+        self.waiting -= 1
+        if isinstance(request, SubmitRequest):
+            self.cluster.record_answer(Answer(request.key, request.input, message, cancel=False))
+        elif isinstance(request, CancelRequest):
+            self.cluster.record_answer(Answer(request.key, b"", message, cancel=True))
+
+
+def _as_message(handle: Handle) -> OutcomeMessage:
+    try:
+        told = handle.outcome()
+    except DefiniteError as error:
+        return OutcomeMessage(
+            handle.number, "", OutcomeStatus.REJECTED, [], error.code, error.message
+        )
+    status = OutcomeStatus.__members__.get(told.status, OutcomeStatus.ACTED)
+    return OutcomeMessage(
+        handle.number,
+        told.transaction,
+        status,
+        list(told.encoded),
+        told.code,
+        told.message,
+        told.service,
+        told.step,
+    )

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import heapq
 import traceback
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections import Counter
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from raytx.orchestrator.core.ids import PARTITIONS
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.settings import FaultSettings
@@ -30,8 +29,11 @@ from raytx.orchestrator.testing.simulation.service import SimulatedService
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 from raytx.orchestrator.testing.simulation.storage import Stores
 from raytx.orchestrator.testing.simulation.workload import InitialState
+from raytx.orchestrator.transaction_log.store import StaleMemoryError
 
 WALL_MS = 1_700_000_000_000
+# How long it may take to notice that a call has failed
+BROKEN_MS = 400
 RESTART_MS = (60, 900)
 # Longer than every timeout.
 LATE_MS = 60_000
@@ -71,8 +73,8 @@ class SimulatedCluster:
         self.shards = options.shards
         # Changes whenever the whole deployment is started.
         self.run = "run-1"
-        # Only the partitions that the schedule's keys belong to.
-        self.partitions: Sequence[int] = range(PARTITIONS)
+        # By key, how many submits callers have made
+        self.submits: Counter[str] = Counter()
         self.now_ms = 0
         self.jumped_ms = 0
         # Whether random faults may happen.
@@ -113,7 +115,7 @@ class SimulatedCluster:
         self.service_faults = self._choose_service_faults()
         # Time, order, process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
-        self._order = self._calls = 0
+        self._order = 0
         self._numbers: dict[str, int] = {}
         self._all_processes: list[SimulatedProcess] = []
         self._running: SimulatedProcess | None = None
@@ -141,7 +143,7 @@ class SimulatedCluster:
         self.roles[role] = self.processes[process.name] = process
         self._all_processes.append(process)
         self.note("start", process.name)
-        self.run_as(process, process.boot)
+        self.run_as(process, process.loop.run, process.boot)
 
     def start_all(self) -> None:
         """Start every role that has no process."""
@@ -163,6 +165,8 @@ class SimulatedCluster:
         self.coverage.crashed(process, when, why)
         process.alive = False
         self.processes.pop(process.name, None)
+        for call in process.received:
+            call.caller.fail_after(1, call)
         if self.zombies.get(process.role) is process:
             del self.zombies[process.role]
         if process.role in self.stores.names:
@@ -171,11 +175,6 @@ class SimulatedCluster:
             del self.roles[process.role]
             delay_ms = self.rng.between("restart", *RESTART_MS) if self.faulty else RESTART_MS[0]
             self.after(delay_ms, None, lambda: self.start_missing(process.role))
-
-    def end(self, process: SimulatedProcess, why: str) -> None:
-        """End a process from within."""
-        self.crash(process, why)
-        raise Crashed
 
     def run_as(
         self, process: SimulatedProcess | None, action: Callable[..., None], *arguments: Any
@@ -190,6 +189,9 @@ class SimulatedCluster:
         except SupersededError:
             assert process is not None
             self.crash(process, "superseded")
+        except StaleMemoryError:
+            assert process is not None
+            self.crash(process, "could not read its store")
         except OSError as error:
             assert process is not None
             self.crash(process, f"died of {error.strerror or error}")
@@ -238,7 +240,7 @@ class SimulatedCluster:
         if role == "client":
             return SimulatedClient(self, role, number)
         if role.startswith("shard-"):
-            return SimulatedShard(self, role, number, int(role[6:]))
+            return SimulatedShard(self, role, number)
         return SimulatedService(self, role, number)
 
     def start_missing(self, role: str) -> None:
@@ -271,11 +273,6 @@ class SimulatedCluster:
                 self.run_as(process, action)
         self.now_ms = end_ms
 
-    def next_call(self) -> int:
-        """Return a number that no other call has."""
-        self._calls += 1
-        return self._calls
-
     def send(self, message: Message) -> None:
         """Send a message, which faults may lose, repeat or delay."""
         if self.watched:
@@ -297,15 +294,25 @@ class SimulatedCluster:
         if self.cuts and (message.source.role, target) in self.cuts:
             self.note("cut", f"{message.method} to {target}")
             self.coverage.cut(message, target)
+            self._break(message)
             return
         if options.lose and rng.hits("lose", options.lose):
             self.note("lost", f"{message.method} to {target}")
             self.coverage.lost(message)
+            self._break(message)
             return
-        self._deliver_after(self._delay_ms(), message)
+        delay_ms = self._delay_ms()
+        self._deliver_after(delay_ms, message)
+        if delay_ms == options.late_ms and rng.between("gives up", 0, 1):
+            self._break(message)
         if options.double and rng.hits("double", options.double):
             self.note("doubled", f"{message.method} to {target}")
             self._deliver_after(self._delay_ms(), message)
+
+    def _break(self, message: Message) -> None:
+        """Fail the call of a message; whether it has run, or will, the caller cannot know."""
+        delay_ms = self.rng.between("broken", 1, BROKEN_MS) if self.faulty else BROKEN_MS
+        message.call.caller.fail_after(delay_ms, message.call)
 
     def _delay_ms(self) -> int:
         options, rng = self.options, self.rng
@@ -320,12 +327,14 @@ class SimulatedCluster:
             self._deliver_after(1, message)
             self._deliver_after(3, message)
         elif fault == "late":
+            self._break(message)
             order = self._order + 1
             self.after(LATE_MS, None, lambda: self._arrive(message, order, late=True))
         elif fault == "swap":
             self._deliver_after(25, message)
         else:
             self.coverage.lost(message)
+            self._break(message)
 
     def _deliver_after(self, delay_ms: int, message: Message) -> None:
         self._order += 1
@@ -335,7 +344,10 @@ class SimulatedCluster:
         target = message.target
         process = self._process_of(target) if isinstance(target, str) else target
         if process is None or not process.alive:
+            self._break(message)
             return
+        if isinstance(target, str):
+            process.received.setdefault(message.call)
         if self._may_overtake:
             self.coverage.arrived(process, message, order, late=late)
         if process.frozen:
@@ -412,16 +424,12 @@ class SimulatedCluster:
         """Remove all references between the parts, which the garbage collector finds slowly."""
         self.stop()
         for process in self._all_processes:
+            if process.actor is not None:
+                vars(process.actor).clear()
             vars(process).clear()
         vars(self.coverage).clear()
         vars(self.operator).clear()
         vars(self).clear()
-
-    def reconnected(self, service: str) -> None:
-        """Have shards notice that a service was restarted, and their connection to it has ended."""
-        for process in list(self.processes.values()):
-            if isinstance(process, SimulatedShard) and process.working:
-                self.after(1, process, partial(process.reconnected, service))
 
     def violation(self, guarantee: str, text: str) -> None:
         """End the run: a guarantee was broken.

@@ -6,17 +6,24 @@ import asyncio
 from asyncio import events
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from math import ceil
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple
+from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
 
 from raytx.actors.runtime.virtual_time_loop import connections_blocked, outside_call
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+
+class Timed(Protocol):
+    """A process with a simulated clock."""
+
+    @property
+    def now_ms(self) -> int: ...
+
+    def after(self, delay_ms: int, action: Callable[[], None]) -> None: ...
 
 
 class _Handle(asyncio.TimerHandle):
@@ -51,8 +58,9 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         process: its events are this loop's.
     """
 
-    def __init__(self, process: SimulatedProcess) -> None:
+    def __init__(self, process: Timed) -> None:
         self.process = process
+        self.tasks: set[asyncio.Task[Any]] = set()
         # Whether code of the app is running that may try to connect
         self.blocks_connections = False
         self._ready: deque[_Handle] = deque()
@@ -87,7 +95,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Return the simulated time in seconds."""
-        return self.process.cluster.now_ms / 1_000
+        return self.process.now_ms / 1_000
 
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
@@ -140,7 +148,22 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self, coro: Any, *, name: str | None = None, context: Context | None = None, **options: Any
     ) -> asyncio.Task[Any]:
         """Start a task."""
-        return asyncio.Task(coro, loop=self, name=name or "task", context=context, **options)
+        task = asyncio.Task(coro, loop=self, name=name or "task", context=context, **options)
+        self.tasks.add(task)
+        return task
+
+    def cancel_all(self) -> None:
+        """Unwind the tasks of a dead process, without running its other callbacks."""
+        tasks, self.tasks = self.tasks, set()
+        for task in tasks:
+            if not task.done():
+                # The app's code may raise anything in a `finally`
+                with suppress(Exception):
+                    task.get_coro().close()
+        self._ready.clear()
+
+    def set_exception_handler(self, handler: Any) -> None:
+        """Ignore it: an error of a callback reaches the cluster, which reports a violation."""
 
     def run_in_executor(
         self, executor: Any, func: Callable[[*Ts], T], *args: *Ts

@@ -44,7 +44,7 @@ NESTED = 3
 SLOW_MS = 1_000
 JUMP_MS = 3_600_000
 _DURING = {Kind.COMMIT: "20", Kind.ROLLBACK: "21"}
-_REPLIES = frozenset({"replies", "answer", "outcomes"})
+_REPLIES = frozenset({"replies", "answer", "outcomes", "nothing"})
 # Codes of refusals that are not stored in a row.
 _UNSTORED = frozenset({ErrorCode.LATE_PREPARE, ErrorCode.EXPIRED, ErrorCode.FINGERPRINT})
 
@@ -116,7 +116,7 @@ class FailureCoverage:
         if journal is not None and when == Point.SYNC and _decides(journal.entries[-1]):
             self.marks.fire("5")
             self._unsynced_decision = (len(journal.entries) - 1, journal.owner)
-        if log.ready and any(
+        if log.serving and any(
             isinstance(process, SimulatedShard) and process.appending
             for process in self._cluster.processes.values()
         ):
@@ -366,7 +366,7 @@ class FailureCoverage:
 
     def _log(self) -> LogContents | None:
         log = self._cluster.roles.get("log")
-        return log.contents if isinstance(log, SimulatedLog) and log.ready else None
+        return log.contents if isinstance(log, SimulatedLog) and log.serving else None
 
     def _open(self) -> bool:
         log = self._log()

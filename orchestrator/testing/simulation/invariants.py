@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
@@ -52,6 +53,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
             {name: reader for name, reader in readers.items() if name in cluster.worked}
         )
         yield from _answers(cluster, log)
+        yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
         yield from (("H", text) for text in cluster.outside.left(readers, log.watermark_ms))
         yield from (("H", text) for text in cluster.outside.wrong_holds(cluster.decisions))
@@ -169,6 +171,19 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
         # one may still be on its way.
         if first != then and first in log.transactions and then in log.transactions:
             yield "K", f"{answer.key} got the outcome of {first}, then of {then}"
+
+
+def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
+    """K: a key does not commit if every submit with it got a definite error."""
+    rejected = Counter(
+        answer.key
+        for answer in cluster.answers
+        if answer.outcome.status is OutcomeStatus.REJECTED and not answer.cancel
+    )
+    for key, times in rejected.items():
+        stored = log.by_key(key)
+        if times == cluster.submits[key] and stored and stored.state is State.COMMITTED:
+            yield "K", f"{key} got a definite error, but {stored.begun.transaction} committed"
 
 
 def _contents(

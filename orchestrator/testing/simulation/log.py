@@ -1,155 +1,126 @@
-"""The simulated transaction log: requests that arrive during a commit join the next one."""
+"""The process of the transaction log: the production actor, and a record of its decisions."""
+
+# ruff: noqa: SLF001 - observers read the actor's state
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from raytx.orchestrator.core.records import AppendRequest, TakeRequest, encode
+from raytx.orchestrator.core.ids import partition_of
+from raytx.orchestrator.core.records import (
+    AppendReply,
+    AppendRequest,
+    AppendStatus,
+    LoadRequest,
+    StoredTransaction,
+    TakeRequest,
+)
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.tables import Owner, StoreFullError
-from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
+from raytx.orchestrator.testing.simulation.process import Call, Message, SimulatedProcess
+from raytx.orchestrator.transaction_log.actor import (
+    PURGE_LIMIT,
+    LogProcess,
+    LogSpec,
+    TransactionLog,
+)
 from raytx.orchestrator.transaction_log.store import LogStore
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-
-PURGE_MAX = 100
 _NO_OWNER = Owner(-1, 0, "")
 _APPEND = msgspec.msgpack.Decoder(AppendRequest)
+_APPENDED = msgspec.msgpack.Decoder(AppendReply)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 
 
-class SimulatedLog(SimulatedProcess):
-    """One process of the transaction log, around the production `LogStore`.
+class SimulatedLog(SimulatedProcess, LogProcess):
+    """One process of the transaction log.
 
     Attributes:
-        contents: of its store after its last turn, once it is ready.
+        contents: of its store after its last write transaction, once it serves.
     """
 
+    actor: TransactionLog
     contents: LogContents
 
-    def __init__(self, cluster: SimulatedCluster, role: str, number: int) -> None:
-        super().__init__(cluster, role, number)
-        self.ready = False
-        self._waiting: list[Message] = []
-        self._busy = False
-
     def boot(self) -> None:
-        """Open the file; its contents are durable from then on."""
-        if self.cluster.stores.cannot_write(self.role):
-            self.after(300, self.boot)
-            return
-        cluster, tables = self.cluster, self.cluster.stores.open_log()
-        # A jump of the clock counts as time that has passed, so that more expires in a schedule.
-        self._log = LogStore(
-            tables, cluster.run, cluster.options.retention_ms, clock=lambda: cluster.wall_ms
-        )
+        # By append, which of its records had a superseded epoch when it first arrived
+        self._superseded: dict[Call, list[bool]] = {}
+        self.actor = TransactionLog(LogSpec("", "", self.cluster.run, self.settings()), self)
+
+    def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
+        cluster = self.cluster
+        if cluster.stores.cannot_write(self.role):
+            raise StoreFullError(28, "no space left on device")
+        tables = cluster.stores.open_log()
         cluster.log_epoch = tables.epoch
-        self._read_contents()
-        for txn, entry in self.contents.transactions.items():
-            if entry.decided is not None:
-                self.cluster.decided(txn, entry.decided)
-        self.ready = True
-        self._schedule_commit()
+        # A jump of the clock counts as time that has passed, so that more expires in a schedule
+        self._store = LogStore(tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms)
+        self.wrote()
+        return self._store
+
+    def load(self, _spec: LogSpec, request: LoadRequest) -> list[StoredTransaction]:
+        superseded = self.cluster.log_epoch != self._store.tables.epoch
+        log = self.cluster.stores.read_log() if superseded else self.contents
+        found = [*map(log.by_key, request.keys), *map(log.transactions.get, request.transactions)]
+        stored = [one for one in found if one is not None]
+        self._note_decisions(stored)
+        return stored
 
     def owner(self, partition: int) -> Owner:
         """Return the owner of a partition; shard -1 where it has none."""
-        return self._log.owner(partition) or _NO_OWNER
+        return self._store.owner(partition) or _NO_OWNER
 
-    def on_append(self, message: Message) -> None:
-        """Handle an `AppendRequest`."""
-        self._waiting.append(message)
-        self._schedule_commit()
+    def commit_ms(self) -> int:
+        delay_ms = super().commit_ms()
+        self.cluster.coverage.committing(delay_ms)
+        return delay_ms
 
-    def on_take(self, message: Message) -> None:
-        """Handle a `TakeRequest`."""
-        self._waiting.append(message)
-        self._schedule_commit()
+    def wrote(self) -> None:
+        self.contents = self.cluster.stores.read_log(self._store.tables)
+        self._note_decisions(self.contents.transactions.values())
 
-    def on_load(self, message: Message) -> None:
-        """Return a transaction by (key, id)."""
-        # Like a reader of the file, it sees what a successor has written by now.
-        if self.ready:
-            key, transaction = message.body
-            superseded = self.cluster.log_epoch != self._log.tables.epoch
-            log = self.cluster.stores.read_log() if superseded else self.contents
-            self.answer(
-                message, log.transactions.get(transaction) if transaction else log.by_key(key)
-            )
-
-    def on_pause(self, message: Message) -> None:
-        """Handle an `Act` that pauses or resumes."""
-        if self.ready and not self.cluster.stores.cannot_write(self.role):
-            self._log.pause(message.body, self.cluster.wall_ms)
-            self.answer(message, None)
-
-    def on_pauses(self, message: Message) -> None:
-        """Return what is paused."""
-        if self.ready:
-            self.answer(message, self._log.pauses)
-
-    def on_owner(self, message: Message) -> None:
-        """Return the owner of a partition."""
-        if self.ready:
-            self.answer(message, self.owner(message.body))
-
-    def _schedule_commit(self) -> None:
-        if self.ready and not self._busy and self._waiting:
-            self._busy = True
-            delay_ms = self.cluster.commit_ms(self.role)
-            self.cluster.coverage.committing(delay_ms)
-            self.after(delay_ms, self._commit)
-
-    def _commit(self) -> None:
-        if self.cluster.stores.cannot_write(self.role):
-            self.after(100, self._commit)
+    def arrived(self, request: Message) -> None:
+        if request.method == "append" and request.call not in self._superseded:
+            self._superseded[request.call] = [
+                self.serving
+                and item.epoch < self.owner(partition_of(item.record.transaction)).epoch
+                for item in _APPEND.decode(request.body).records
+            ]
+        if not self.serving:
             return
-        self._purge()
-        waiting, self._waiting = self._waiting, []
-        for message in [m for m in waiting if m.method == "take"]:
-            request = _TAKE.decode(message.body)
-            self.cluster.coverage.taking(request, self)
-            reply = self._log.take(request, self.cluster.wall_ms)
-            self._read_contents()
-            self.answer(message, encode(reply))
-        self._append([m for m in waiting if m.method == "append"])
-        self._busy = False
-        self._schedule_commit()
+        if request.method == "take":
+            self.cluster.coverage.taking(_TAKE.decode(request.body), self)
+        if self.contents.expired(self.wall_ms() - self.cluster.options.retention_ms):
+            self.loop.run(self.actor._writer.call, self._purge)
 
-    def _append(self, messages: list[Message]) -> None:
-        if not messages:
-            return
-        requests = [_APPEND.decode(message.body) for message in messages]
-        try:
-            replies = self._log.append(requests, self.cluster.wall_ms)
-        except StoreFullError:
-            # The callers repeat their requests.
-            return
-        self._read_contents()
-        for request in requests:
-            for record in [item.record for item in request.records]:
-                stored = self.contents.transactions.get(record.transaction)
-                if stored is not None and stored.decided is not None:
-                    self.cluster.decided(record.transaction, stored.decided)
-        for message, request, reply in zip(messages, requests, replies, strict=True):
-            self.cluster.coverage.appended(request, reply)
+    def answering(self, request: Message, answer: bytes) -> str:
+        if request.method == "append":
+            append, reply = _APPEND.decode(request.body), _APPENDED.decode(answer)
+            self.cluster.coverage.appended(append, reply)
             if not reply.dropped:
-                records = [item.record for item in request.records]
+                self._check_fence(request.call, reply)
+                records = [item.record for item in append.records]
                 self.cluster.operator.stored(zip(records, reply.results, strict=True))
-            self.answer(message, encode(reply))
+        return "answer"
 
-    def _purge(self) -> None:
-        """Purge as soon as something has expired: the protocol must not rely on a delay."""
-        now_ms = self.cluster.wall_ms
-        if self.contents.expired(now_ms - self.cluster.options.retention_ms):
-            with suppress(StoreFullError):
-                # The first turn makes the watermark durable by which the second one deletes.
-                self._log.purge(now_ms, PURGE_MAX)
-                self._log.purge(now_ms, PURGE_MAX)
-            self._read_contents()
+    def _check_fence(self, call: Call, reply: AppendReply) -> None:
+        for superseded, result in zip(self._superseded[call], reply.results, strict=True):
+            if superseded and result.status is not AppendStatus.FENCED:
+                self.cluster.violation(
+                    "F", f"the log accepts a record of {call.caller} with a superseded epoch"
+                )
 
-    def _read_contents(self) -> None:
-        self.contents = self.cluster.stores.read_log(self._log.tables)
+    def _purge(self, store: LogStore) -> None:
+        """Purge earlier than the actor would: the protocol must not rely on a delay."""
+        with suppress(StoreFullError):
+            # The first call makes the watermark durable by which the second one deletes
+            store.purge(self.wall_ms(), PURGE_LIMIT)
+            store.purge(self.wall_ms(), PURGE_LIMIT)
+
+    def _note_decisions(self, transactions: Iterable[StoredTransaction]) -> None:
+        for stored in transactions:
+            if stored.decided is not None:
+                self.cluster.decided(stored.begun.transaction, stored.decided)

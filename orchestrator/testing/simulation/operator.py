@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.records import Act, AppendStatus, Parked, Resolved
 
@@ -99,7 +98,7 @@ class Operator:
     def _act(self) -> None:
         cluster = self._cluster
         log = cluster.log
-        if not cluster.faulty or log is None or not log.ready:
+        if not cluster.faulty or log is None or not log.serving:
             return
         kind = cluster.rng.pick(
             "kind of act",
@@ -109,8 +108,6 @@ class Operator:
             one.begun
             for one in log.contents.transactions.values()
             if (one.begun.saga, one.begun.version) in cluster.sagas
-            # No shard takes the partitions of the opening transactions.
-            and partition_of(one.begun.transaction) in cluster.partitions
         ]
         if not begun:
             return

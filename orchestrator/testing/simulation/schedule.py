@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster, ViolationError
 from raytx.orchestrator.testing.simulation.failure_marks import Marks
@@ -101,9 +100,6 @@ def run_schedule(
 
 
 def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
-    cluster.partitions = sorted(
-        {partition_of_key(f"{seed}-{number}") for number in range(cluster.options.transactions)}
-    )
     cluster.start_all()
     cluster.run_until(BOOT_MS)
     cluster.faulty = True
@@ -147,7 +143,7 @@ def settle(cluster: SimulatedCluster, limit_ms: int = HEAL_MS) -> None:
 def at_rest(cluster: SimulatedCluster) -> bool:
     """Return whether every caller is answered and every transaction has ended."""
     log, client = cluster.log, cluster.client
-    if log is None or not log.ready or client is None or client.waiting or cluster.planned:
+    if log is None or not log.serving or client is None or client.waiting or cluster.planned:
         return False
     # Where two processes of the log are alive, the older one may have opened the file last. The
     # other one learns what it has stored only when it writes.
@@ -157,7 +153,7 @@ def at_rest(cluster: SimulatedCluster) -> bool:
 
 def _unfinished(cluster: SimulatedCluster) -> str:
     log = cluster.log
-    if log is None or not log.ready:
+    if log is None or not log.serving:
         return "the log does not serve"
     open_ = [f"{t} {[one.step for one in e.parked]}" for t, e in log.contents.held().items()]
     return f"open: {open_}; callers waiting: {bool(cluster.client and cluster.client.waiting)}"
@@ -320,7 +316,7 @@ def _full(cluster: SimulatedCluster) -> None:
 
 
 def _clock(cluster: SimulatedCluster) -> None:
-    """Change the wall clock; processes notice when they start."""
+    """Change the wall clock."""
     cluster.jumped_ms += cluster.options.clock_jump_ms * (
         1 if cluster.rng.between("clock way", 0, 1) else -1
     )

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -24,34 +24,20 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
-    Command,
-    CommandBatch,
-    Inquiry,
-    Kind,
-    Reply,
-    ReplyBatch,
-    Status,
-)
-from raytx.orchestrator.core.records import Decision, encode
+from raytx.orchestrator.core.messages import Command, Kind, Reply, ReplyBatch, Status
+from raytx.orchestrator.core.records import Decision
 from raytx.orchestrator.core.retry import CALL_MS_MAX
-from raytx.orchestrator.core.settings import LogLevel, make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
-from raytx.orchestrator.storage.writer_thread import Job, Writer
-from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
-from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
+from raytx.orchestrator.testing.simulation.process import COMMANDS, Message, SimulatedProcess
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from raytx.actors.runtime.operation import State
-    from raytx.orchestrator.core.settings import FaultSettings
     from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 
 # How long a service waits for the answers to its questions about prepared steps
@@ -64,10 +50,8 @@ _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
-_COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 _SETTLING = msgspec.msgpack.Decoder(list[Command])
-_INQUIRIES = msgspec.msgpack.Encoder()
 _WANTED = {
     Kind.COMMIT: Decision.COMMIT,
     Kind.PERFORM: Decision.COMMIT,
@@ -75,7 +59,7 @@ _WANTED = {
 }
 
 
-class SimulatedService(SimulatedProcess):
+class SimulatedService(SimulatedProcess, ServiceProcess):
     """One process of a service.
 
     Attributes:
@@ -84,13 +68,8 @@ class SimulatedService(SimulatedProcess):
 
     def __init__(self, cluster: SimulatedCluster, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
-        # It has what actors and their services need, and raises NotImplementedError for the rest
-        self.loop = SimulatedLoop(self)  # type: ignore[abstract]
-        self.serving = False
         self.asked: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
-        self._exchanges: set[asyncio.Task[bytes]] = set()
-        self._actor: ServiceActor | None = None
         self._serving_ms = 0
         # Prepared steps that it has not asked about, and when their last message was answered
         self._held: dict[tuple[str, str], int] = {}
@@ -98,51 +77,83 @@ class SimulatedService(SimulatedProcess):
     @property
     def commands(self) -> list[Command]:
         """The commands of the batch that runs, or has run last."""
-        return [work.command for work in self._actor._batch] if self._actor else []  # noqa: SLF001
+        return [work.command for work in self.actor._batch] if self.actor else []  # noqa: SLF001
 
     def boot(self) -> None:
-        """Start the actor."""
-        cluster = self.cluster
-        faults = tuple(cluster.service_faults.items())
-        settings = _settings(cluster.options.in_doubt_after_ms, faults)
-        self.loop.run(self._start, ParticipantSpec(self.role, "", "", "", cluster.run, settings))
+        spec = ParticipantSpec(self.role, "", "", "", self.cluster.run, self.settings())
+        self.actor = ServiceActor(spec, None, self)
+        server = self.actor._server  # noqa: SLF001
+        server.put = partial(self._put, server.put)
 
-    def _start(self, spec: ParticipantSpec) -> None:
-        self._actor = ServiceActor(spec, _Owners(self), _Process(self))
+    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
+        return _operations(self.cluster.app, spec.name)
 
-    def serves(self) -> None:
-        """Note that the actor has opened its store."""
-        assert self._actor is not None
+    def open_store(self, spec: ParticipantSpec) -> Store:
+        return Store(self.cluster.stores.open_service(spec.name))
+
+    def make_runner(
+        self,
+        spec: ParticipantSpec,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider,
+    ) -> BatchRunner:
+        return runner_of(self.cluster.app.by_service[spec.name], operations, store, provider)
+
+    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
+        """Have none: a simulated process never exits within a handler."""
+
+    def make_call_thread(self, _service: str) -> CallThread:
+        return CallsOnSameLoop()
+
+    async def call(self, role: str, method: str, payload: Any) -> bytes:
+        if method == "owner":
+            # Every inquiry begins with this call
+            self.cluster.coverage.asks()
+            self._held = {
+                key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
+            }
+        answer = await super().call(role, method, payload)
+        if method == "inquire":
+            commands = _SETTLING.decode(answer)
+            self.cluster.coverage.settled(commands)
+            for command in commands:
+                # Not from here: a violation has to reach the loop, and a task would keep it
+                self.loop.call_soon(self._check_decided, command)
+        return answer
+
+    def start_serving(self) -> None:
         self.serving, self._serving_ms = True, self.cluster.now_ms
-        self._held = dict.fromkeys(self._actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
-        self.cluster.reconnected(self.role)
+        self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.rebuilt()
 
-    def on_commands(self, message: Message) -> None:
-        """Handle a `CommandBatch` of a shard."""
-        batch = _COMMANDS.decode(message.body)
+    def arrived(self, request: Message) -> None:
+        batch = COMMANDS.decode(request.body)
+        self.cluster.coverage.commanded(batch.commands)
         for command in batch.commands:
             if self.asked:
                 self.cluster.coverage.arrived_while_asking(command, self.asked.values())
             if command.resolved:
                 self.cluster.outside.resolved(self.role, command)
-            wanted = _WANTED.get(command.kind)
-            decided = self.cluster.decisions.get(command.transaction)
-            if wanted is not None and (decided is None or decided.decision is not wanted):
-                found = decided.decision.name if decided else "missing"
-                self.cluster.violation(
-                    "A",
-                    f"{self.role} got {command.kind.name} of {command.transaction} {command.step}, "
-                    f"but the durable decision is {found}",
-                )
+            self._check_decided(command)
         peer = f"{batch.sender}/{batch.incarnation}"
         sender = self._senders.get(peer)
         if sender is None:
-            sender = self._senders[peer] = _Sender(peer, batch.sender, batch.incarnation)
+            sender = self._senders[peer] = _Sender(batch.incarnation, {})
         for command in batch.commands:
             self._arrived(sender, command)
-        self.loop.run(self._exchange, sender, message.body)
+
+    def _check_decided(self, command: Command) -> None:
+        wanted = _WANTED.get(command.kind)
+        decided = self.cluster.decisions.get(command.transaction)
+        if wanted is not None and (decided is None or decided.decision is not wanted):
+            found = decided.decision.name if decided else "missing"
+            self.cluster.violation(
+                "A",
+                f"{self.role} got {command.kind.name} of {command.transaction} {command.step}, "
+                f"but the durable decision is {found}",
+            )
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
         """Check that the service has not ignored what has come again or is decided now."""
@@ -150,6 +161,9 @@ class SimulatedService(SimulatedProcess):
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
         since_ms = now_ms if before is None else before.since_ms
+        if not self.serving:
+            # The actor turns it away unless it begins to serve soon
+            since_ms = _REPORTED
         batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
         if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
             self.cluster.violation("L", f"{self.role} did not answer {name} until it came again")
@@ -157,7 +171,12 @@ class SimulatedService(SimulatedProcess):
         if command.kind in _FINISHERS:
             held_ms = self._silent_ms(self._held.pop(key, now_ms))
             options = self.cluster.options
-            if held_ms > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX:
+            is_asking = any(call.method in ("owner", "inquire") for call in self.calls)
+            if (
+                not is_asking
+                and held_ms
+                > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
+            ):
                 self.cluster.violation(
                     "L", f"{self.role} held {key} for {held_ms} ms and did not ask until {name}"
                 )
@@ -168,28 +187,14 @@ class SimulatedService(SimulatedProcess):
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
 
-    def _exchange(self, sender: _Sender, payload: bytes) -> None:
-        """Call the actor, which answers once it has replies."""
-        sender.calls += 1
-        assert self._actor is not None
-        task = self.loop.create_task(self._actor.exchange(payload))
-        self._exchanges.add(task)
-        task.add_done_callback(partial(self._answered, sender))
+    def answering(self, _request: Message, answer: bytes) -> str:
+        return "replies" if _REPLIES.decode(answer).replies else "nothing"
 
-    def _answered(self, sender: _Sender, task: asyncio.Task[bytes]) -> None:
-        self._exchanges.discard(task)
-        if task.cancelled():
-            return
-        payload = task.result()
-        sender.calls -= 1
-        replies = _REPLIES.decode(payload).replies
-        if replies:
-            self._post(sender, replies, payload)
-        if sender.unanswered and not sender.calls:
-            self._exchange(sender, sender.collecting)
-
-    def _post(self, sender: _Sender, replies: list[Reply], payload: bytes) -> None:
-        cluster = self.cluster
+    def _put(
+        self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]
+    ) -> None:
+        """Check replies at the moment when the actor makes them ready."""
+        cluster, sender = self.cluster, self._senders[peer]
         cluster.worked.add(self.role)
         target = cluster.processes.get(sender.name)
         for reply in replies:
@@ -200,8 +205,7 @@ class SimulatedService(SimulatedProcess):
             if reply.status is Status.VIOLATION:
                 what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
                 cluster.violation("M", f"{self.role}: {what}: {reply.message}")
-        if target is not None:
-            self.mail(target, "replies", payload)
+        put(peer, replies)
 
     def _replied(self, sender: _Sender, reply: Reply) -> bool:
         """Return whether a reply answers the newest message; one to an earlier may be old."""
@@ -217,7 +221,7 @@ class SimulatedService(SimulatedProcess):
             return False
         if reply.status is Status.YES:
             # A rollback that came before the answer may be calling outside already
-            if self._actor is None or key not in self._actor._async_calls:  # noqa: SLF001
+            if key not in self.actor._async_calls:  # noqa: SLF001
                 self._held[key] = self.cluster.now_ms
         elif reply.status is Status.ACK:
             self._held.pop(key, None)
@@ -235,11 +239,6 @@ class SimulatedService(SimulatedProcess):
         del self.asked[task]
         self.loop.blocks_connections = bool(self.asked)
 
-    def asks(self, inquiry: Inquiry) -> None:
-        """Note that the service asks for the decision of a step."""
-        self.cluster.coverage.asks()
-        self._held.pop((inquiry.transaction, inquiry.step), None)
-
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
         """Check that after a reply to one shard no other shard of a lower epoch gets any."""
         epoch = shard.core.epochs.get(partition)
@@ -254,18 +253,6 @@ class SimulatedService(SimulatedProcess):
             )
         self.cluster.last_replies[self.role, partition] = (epoch, shard.name)
 
-    def stop(self) -> None:
-        """Cancel all tasks: one that waits refers to itself."""
-        actor = self._actor
-        if actor is not None:
-            calls = vars(actor).get("_async_calls")
-            running = calls.tasks() if calls else []
-            tasks = [*actor._tasks, *running, *self.asked, *self._exchanges]  # noqa: SLF001
-            self.loop.run(_cancel, tasks)
-            vars(actor._writer).clear()  # noqa: SLF001
-            vars(actor).clear()
-            self._actor = None
-
 
 class _Unanswered(NamedTuple):
     """A command without a final reply, and since when its sender has heard nothing of it."""
@@ -274,163 +261,11 @@ class _Unanswered(NamedTuple):
     since_ms: float
 
 
-class _Sender:
-    """What a shard's process knows of its commands to a service.
+class _Sender(NamedTuple):
+    """A shard's process, and its commands without a final reply by transaction, step and kind."""
 
-    Attributes:
-        name: of the process.
-        unanswered: commands without a final reply, by transaction, step and kind.
-        calls: how many calls are waiting for replies.
-        collecting: a call without commands.
-    """
-
-    __slots__ = ("calls", "collecting", "name", "unanswered")
-
-    def __init__(self, name: str, role: str, incarnation: str) -> None:
-        self.name, self.calls = name, 0
-        self.unanswered: dict[tuple[str, str, Kind], _Unanswered] = {}
-        self.collecting = encode(CommandBatch(SCHEMA_VERSION, role, incarnation, [], 0, []))
-
-
-class _Process(ServiceProcess):
-    """The actor's process, as the simulation makes it."""
-
-    def __init__(self, service: SimulatedService) -> None:
-        self._service, self._cluster = service, service.cluster
-        self.monotonic_s = service.loop.time
-
-    def wall_ms(self) -> int:
-        return self._cluster.wall_ms
-
-    def configure_logging(self, role: str, data_dir: str, level: LogLevel) -> None:
-        """Leave the logging of this process as it is."""
-
-    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        return _operations(self._cluster.app, spec.name)
-
-    def open_store(self, spec: ParticipantSpec) -> Store:
-        return Store(self._cluster.stores.open_service(spec.name))
-
-    def make_runner(
-        self,
-        spec: ParticipantSpec,
-        operations: Mapping[str, Operation],
-        store: Store,
-        provider: Provider,
-    ) -> BatchRunner:
-        return runner_of(self._cluster.app.by_service[spec.name], operations, store, provider)
-
-    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
-        """Have none: a simulated process never ends within a handler."""
-
-    def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
-        return _SimulatedWriter(name, failed, self._service)
-
-    def make_call_thread(self, service: str) -> CallThread:
-        del service
-        return CallsOnSameLoop()
-
-    def make_watchdog(self, stuck_after_ms: int) -> Watchdog:
-        del stuck_after_ms
-        return _NO_WATCHDOG
-
-    def start_serving(self) -> None:
-        self._service.serves()
-
-    def end(self, error: BaseException) -> NoReturn:
-        raise error
-
-
-class _SimulatedWriter(Writer):
-    """Has no thread: a job takes as long as a commit, and its result comes at once then."""
-
-    def __init__(
-        self, name: str, failed: Callable[[BaseException], None], service: SimulatedService
-    ) -> None:
-        self._service = service
-        super().__init__(name, failed)
-
-    def run(
-        self,
-        work: Callable[[], Any],
-        done: Callable[[Any], None],
-        *,
-        short: bool = False,
-        writes: bool = True,
-    ) -> None:
-        """Queue a job; which ones run on the loop depends on real time, so none does."""
-        del short, writes
-        super().run(work, done)
-
-    def _start_thread(self, name: str) -> Callable[[Job | None], None]:
-        del name
-        return self._run_later
-
-    def _run_later(self, job: Job | None) -> None:
-        if job is None:
-            return
-        service = self._service
-        if service.serving:
-            delay_s = service.cluster.commit_ms(service.role) / 1_000
-            service.loop.call_later(delay_s, self._run_on_loop, job)
-        else:
-            service.loop.call_soon(self._run_on_loop, job)
-
-
-class _NoWatchdog(Watchdog):
-    """Nothing is stuck where only simulated time passes."""
-
-    def __init__(self) -> None: ...
-
-    def watch(
-        self, what: str, progress: Callable[[], object], thread: Callable[[], int]
-    ) -> None: ...
-
-    def start(self) -> None: ...
-
-
-_NO_WATCHDOG = _NoWatchdog()
-
-
-class _Owners:
-    """A service's calls to the log and to shards, as simulated messages."""
-
-    def __init__(self, service: SimulatedService) -> None:
-        self._service = service
-
-    async def register(self, name: str, uuid: str, sequence: int) -> str:
-        """Accept the database."""
-        del name, uuid, sequence
-        return ""
-
-    async def ask(self, inquiries: list[Inquiry]) -> list[Command]:
-        """Ask the shards that own the transactions."""
-        service = self._service
-        answers: list[asyncio.Future[list[Command]]] = []
-        for inquiry in inquiries:
-            service.asks(inquiry)
-            answers.append(service.loop.create_future())
-            # Not sent from here: a crash has to reach the loop, and a task would keep it
-            service.loop.call_soon(self._inquire, inquiry, answers[-1])
-        done, _ = await asyncio.wait(answers, timeout=INQUIRE_MS_MAX / 1_000)
-        if not done:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "no shard answered")
-        commands = [command for answer in answers if answer in done for command in answer.result()]
-        service.cluster.coverage.settled(commands)
-        return commands
-
-    def _inquire(self, inquiry: Inquiry, answer: asyncio.Future[list[Command]]) -> None:
-        service, partition = self._service, partition_of(inquiry.transaction)
-
-        def owned(owner: tuple[int, int, str]) -> None:
-            body = _INQUIRIES.encode([inquiry])
-            service.call(f"shard-{owner[0]}", "inquire", lambda: body, settle, again=False)
-
-        def settle(payload: bytes) -> None:
-            if not answer.done():
-                service.loop.run(answer.set_result, _SETTLING.decode(payload))
-
-        service.call("log", "owner", lambda: partition, owned, again=False)
+    name: str
+    unanswered: dict[tuple[str, str, Kind], _Unanswered]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -552,18 +387,3 @@ def _operations(app: App, service: str) -> Mapping[str, Operation]:
 
 def _simulated(inner: Operation) -> Operation:
     return _SimulatedOperation(**inner.parts(), inner=inner)
-
-
-@lru_cache(maxsize=256)
-def _settings(in_doubt_after_ms: int, faults: tuple[tuple[str, FaultSettings], ...]) -> bytes:
-    return make_settings(
-        in_doubt_after_ms=in_doubt_after_ms,
-        log_level=LogLevel.OFF,
-        metrics_ms=0,
-        faults=dict(faults),
-    ).pack()
-
-
-def _cancel(tasks: list[asyncio.Task[Any]]) -> None:
-    for task in tasks:
-        task.cancel()

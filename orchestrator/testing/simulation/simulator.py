@@ -34,6 +34,9 @@ _ARRIVALS = frozenset(
         "load",
         "owner",
         "inquire",
+        "poll",
+        "nothing",
+        "register_store",
     }
 )
 

@@ -345,14 +345,14 @@ def test_the_refusal_of_one_of_two_copies_is_not_definite(talk, fate, code, retr
 
 
 def test_the_end_of_a_wait_for_room_is_not_definite_after_two_copies(talk, monkeypatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr(connection_module, "time", clock)
     connection = after_a_first_copy(talk, "moved", full())
     handle = patient(connection, "k", 1_000)
     while connection.refusal("k", "s") is None:
         # Nothing signals that the refused submit is back in the queue
         time.sleep(0.001)
-    clock.monotonic = lambda: 2.0
+    clock.now_s = 2.0
     patient(connection, "wakes the queue", 1_000)
     with pytest.raises(IndefiniteError, match=r"E_UNREACHABLE.*E_OVERLOADED"):
         handle.outcome(10)
