@@ -10,6 +10,7 @@ import decimal
 import inspect
 import sysconfig
 import traceback
+from collections.abc import Callable
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from itertools import islice
@@ -53,6 +54,7 @@ _OWN = tuple(f"{_ROOT / package}/" for package in ("orchestrator", "actors", "lo
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
+ContextMaker = Callable[[], Context]
 # The end of a traceback for each failure that differs in its type or in the lines that led to it
 Tracebacks = dict[tuple[str, ...], str]
 _collected: ContextVar[Tracebacks | None] = ContextVar("collected", default=None)
@@ -94,6 +96,13 @@ def fresh_context() -> Context:
             return Context()
     context.run(_DECIMAL.set, (_app_decimal or context[_DECIMAL]).copy())
     return context
+
+
+def context_maker() -> ContextMaker:
+    """Like `fresh_context`, but cheaper for many calls in a row in the current context."""
+    template = fresh_context()
+    # Copies would share its decimal context, which is mutable
+    return fresh_context if _DECIMAL in template else template.copy
 
 
 def is_app_error(error: BaseException) -> bool:

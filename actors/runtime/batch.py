@@ -37,8 +37,8 @@ from raytx.orchestrator.rpc.batching import BATCH_MAX
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.user_code import (
+    context_maker,
     describe_failure,
-    fresh_context,
     is_app_error,
     traceback_end,
 )
@@ -236,7 +236,7 @@ class BatchRunner:
         try:
             if self.quarantine is not None and self._runs_app_code(action, command, row):
                 run = _unless_quarantined(self.quarantine, run)
-            return fresh_context().run(run, self, work, row, batch)
+            return batch.new_context().run(run, self, work, row, batch)
         except _NoOperationError as error:
             return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
         except (StoreError, SupersededError):
@@ -520,14 +520,14 @@ class _Batch:
     `waiting` has, for each step, the message that waits for an external call.
     """
 
-    __slots__ = ("changed", "loaded", "now_ms", "state", "waiting")
+    __slots__ = ("changed", "loaded", "new_context", "now_ms", "state", "waiting")
 
     def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}
         self.waiting: dict[Key, Work] = {}
         self.state = BatchState(store.value, store.sorted_keys, store.tables.key_length_max)
-        self.now_ms = now_ms
+        self.now_ms, self.new_context = now_ms, context_maker()
 
     def put(self, row: Row) -> None:
         self.changed[row.transaction, row.step] = row

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from raytx.orchestrator.core.messages import Command, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.core.records import Record
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.user_code import context_maker
 
 # A successor serves some seconds later
 DRAINING_RETRY_MS = 1_000
@@ -60,15 +61,17 @@ class CoreCall:
     Attributes:
         now_ms: for timers; it never runs backwards.
         wall_ms: for ids and records; it follows the wall clock when that is set.
+        new_context: makes the context for one call of a request builder.
     """
 
-    __slots__ = ("effects", "now_ms", "wall_ms")
+    __slots__ = ("effects", "new_context", "now_ms", "wall_ms")
 
     def __init__(self) -> None:
         self.begin(0, 0)
 
     def begin(self, now_ms: int, wall_ms: int) -> Effects:
         self.effects, self.now_ms, self.wall_ms = Effects(), now_ms, wall_ms
+        self.new_context = context_maker()
         return self.effects
 
     def append(self, record: Record) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 
 from raytx.orchestrator.values.codec import without_offsets
 
@@ -20,18 +21,29 @@ _ID = re.compile(r"[0-9a-f]{32}")
 _DIGITS = re.compile(r"[0-9a-f]*")
 # The first byte of a msgpack extension, such as a time with an offset
 _EXTENSION = 0xC7
+# Copying a hash takes half as long as configuring a new one
+_PARTITION_HASH = hashlib.blake2b(digest_size=8)
 
 
 def partition_of_key(key: str) -> int:
     """The partition of a key, which never changes: the first byte of its BLAKE2b digest."""
-    return hashlib.blake2b(key.encode(), digest_size=8).digest()[0]
+    digest = _PARTITION_HASH.copy()
+    digest.update(key.encode())
+    return digest.digest()[0]
 
 
 def fingerprint_of(saga: str, payload: bytes) -> bytes:
     """A digest of 16 bytes by which two inputs of a saga, or two requests, are compared."""
     if _EXTENSION in payload:
         payload = without_offsets(payload)
-    return hashlib.blake2b(payload, digest_size=16, person=saga.encode()[:16]).digest()
+    digest = _hash_of(saga).copy()
+    digest.update(payload)
+    return digest.digest()
+
+
+@lru_cache(maxsize=1_024)
+def _hash_of(name: str) -> hashlib.blake2b:
+    return hashlib.blake2b(digest_size=16, person=name.encode()[:16])
 
 
 def make_id(began_ms: int, partition: int, epoch: int, counter: int) -> str:

@@ -24,6 +24,7 @@ from raytx.orchestrator.limits import (
     is_open_ended,
 )
 from raytx.orchestrator.user_code import (
+    ContextMaker,
     describe_failure,
     fresh_context,
     is_app_error,
@@ -150,13 +151,13 @@ class Step:
                 "undoes it"
             )
 
-    def build(self, context: Context) -> bytes:
+    def build(self, context: Context, new_context: ContextMaker = fresh_context) -> bytes:
         """Call the request builder; returns the encoded request.
 
         Raises:
             BuilderError: it raised, or did not return plain data.
         """
-        run = fresh_context().run
+        run = new_context().run
         try:
             built = run(self.request, context)
         except BaseException as error:
@@ -207,6 +208,8 @@ class Saga:
     layers: tuple[tuple[str, ...], ...] = field(init=False)
     # All steps before a step, directly or not
     ancestors: Mapping[str, frozenset[str]] = field(init=False)
+    # The same, sorted: the order of a set differs between processes, and a request must not
+    reads: Mapping[str, tuple[str, ...]] = field(init=False)
     # The steps that prepare
     prepares: tuple[Step, ...] = field(init=False)
     # Those of them that come after no other
@@ -232,6 +235,8 @@ class Saga:
         object.__setattr__(self, "by_name", _index(self.name, self.steps))
         object.__setattr__(self, "layers", _layers(self.name, self.by_name))
         object.__setattr__(self, "ancestors", _ancestors(self.by_name, self.layers))
+        reads = {name: tuple(sorted(found)) for name, found in self.ancestors.items()}
+        object.__setattr__(self, "reads", reads)
         object.__setattr__(
             self, "prepares", tuple(step for step in self.steps if not step.after_commit)
         )
@@ -289,8 +294,11 @@ class Saga:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
         """
         try:
-            model = self.validate_input(data)
-            payload = fresh_context().run(encode_plain, model)
+            run = fresh_context().run
+            model = run(input_reader(self.input), data)
+            payload = run(encode_plain, model)
+        except ValidationError as error:
+            raise self._misfit(error) from None
         except RecursionError:
             raise self._too_deep() from None
         except (TypeError, ValueError, OverflowError) as error:

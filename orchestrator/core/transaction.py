@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from enum import IntEnum, StrEnum
+from itertools import filterfalse
 from typing import Any
 
 import msgspec
@@ -24,6 +25,7 @@ from raytx.orchestrator.core.retry import RetryBudget
 from raytx.orchestrator.core.saga import BuilderError, Context, Saga, Step, decode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
+from raytx.orchestrator.user_code import ContextMaker, fresh_context
 
 NEVER_MS = 1 << 62
 # Timers are kept in buckets of this length, so that setting one costs a dictionary write
@@ -463,7 +465,7 @@ def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
     return OutcomeMessage(number, txn.id, _COMMITTED, results)
 
 
-def build_request(txn: Transaction, step: Step) -> bytes:
+def build_request(txn: Transaction, step: Step, new_context: ContextMaker = fresh_context) -> bytes:
     """The step's request, from the input and the results of the steps before it.
 
     Raises:
@@ -471,14 +473,12 @@ def build_request(txn: Transaction, step: Step) -> bytes:
     """
     assert txn.saga is not None
     results: dict[str, Any] = {}
-    if ancestors := txn.saga.ancestors[step.name]:
+    if names := txn.saga.reads[step.name]:
         decoded = txn.results
-        for name in ancestors.difference(decoded):
+        for name in filterfalse(decoded.__contains__, names):
             decoded[name] = decode_plain(txn.steps[name].result or b"")
-        # The order of a set differs between processes, and the request must not
-        names = sorted(ancestors)
-        results = dict(zip(names, map(decoded.__getitem__, names), strict=True))
-    request = step.build(Context(txn.id, txn.input, results))
+        results = dict(zip(names, map(decoded.__getitem__, names)))  # noqa: B905 - one length
+    request = step.build(Context(txn.id, txn.input, results), new_context)
     if len(request) > REQUEST_BYTES_MAX:
         raise BuilderError(f"made a request of {len(request)} bytes, at most {REQUEST_BYTES_MAX}")
     return request

@@ -565,7 +565,7 @@ class TwoPhaseCommit:
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo
             return
         try:
-            progress.request = build_request(txn, progress.step)
+            progress.request = build_request(txn, progress.step, self._call.new_context)
         except BuilderError as error:
             self._on_builder_error(txn, progress, error)
             return
@@ -612,7 +612,7 @@ class TwoPhaseCommit:
             )
             return
         try:
-            request = build_request(txn, progress.step)
+            request = build_request(txn, progress.step, self._call.new_context)
         except BuilderError as error:
             self._on_builder_error(txn, progress, error)
             return

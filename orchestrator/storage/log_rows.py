@@ -39,6 +39,7 @@ AFTER_HEX = "g"
 # Terms of the time index, beside those of sagas, codes and services.
 COMMITTED, ABORTED = "committed", "aborted"
 _KNOWN_MAX = 4_096
+_KEY_HASH = hashlib.blake2b(digest_size=16)
 _STORED = """
 SELECT t.txn, t.state, t.ended_ms, t.parked, t.recoveries, b.data, d.data
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
@@ -216,7 +217,9 @@ def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:
 
 def digest_of_key(key: str) -> bytes:
     """A key's BLAKE2b digest of 16 bytes."""
-    return hashlib.blake2b(key.encode(), digest_size=16).digest()
+    digest = _KEY_HASH.copy()
+    digest.update(key.encode())
+    return digest.digest()
 
 
 def load_pauses(sql: Sql, version: int) -> Pauses:
