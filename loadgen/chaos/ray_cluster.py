@@ -253,7 +253,7 @@ class MachineCluster:
 
 
 def _free_port(ip: str) -> int:
-    """Return one below those that the kernel hands out, so it stays free while the head is away."""
+    """Return one below those that the kernel hands out, so it stays free while the head is down."""
     while True:
         port = 20_000 + secrets.randbelow(10_000)
         with suppress(OSError), socket.create_server((ip, port)):

@@ -83,7 +83,7 @@ class SimulatedClient(SimulatedProcess):
         handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
 
     def _settled(self, make: Callable[[int], Request], handle: Handle) -> None:
-        """Record what the caller was told; after an indefinite error it asks again."""
+        """Record the caller's answer; after an indefinite error it asks again."""
         request = make(handle.number)
         try:
             message = _as_message(handle)
