@@ -256,12 +256,14 @@ class BatchingClient(Generic[Op, Result]):
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            answer = await self._port.call(self._channel.encode(batch))
+            try:
+                answer = await self._port.call(self._channel.encode(batch))
+            finally:
+                # Before reconnecting: a new session is not sent what counts as under way
+                self._carrying.pop(id(batch), None)
         except IndefiniteError as error:
             await self._reconnect(error)
             return
-        finally:
-            self._carrying.pop(id(batch), None)
         if batch:
             self._round_s += (loop.time() - began_s - self._round_s) / 8
         self._stop_gathering()
