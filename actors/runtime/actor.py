@@ -27,6 +27,7 @@ from raytx.actors.runtime.ledger import answer, finish_first
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
+from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import (
     QueryServer,
     decode_queries,
@@ -64,7 +65,6 @@ if TYPE_CHECKING:
 
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import BoundService, Operation
-    from raytx.actors.runtime.query import Query
     from raytx.actors.runtime.tracing import ServiceSpans
     from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 
@@ -125,7 +125,7 @@ class ServiceProcess(Process):
 
     def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
         """Return the service's queries by name; the errors are those of `load_operations`."""
-        return cast("BoundService", load_service(spec)).bound_queries
+        return bind_queries(load_service(spec))
 
     def open_store(self, spec: ParticipantSpec) -> Store:
         """Open the service's database as its new owner.

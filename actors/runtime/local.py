@@ -16,7 +16,7 @@ from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, call_outside
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.query import Query, QueryState
+from raytx.actors.runtime.query import Query, QueryState, bind_queries
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import ledger_row
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
@@ -197,7 +197,7 @@ def runner_of(
 
 def _queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
     if not service.has_own_tables:
-        return cast("BoundService", service).bound_queries
+        return bind_queries(service)
     from raytx.actors.runtime.sql_actor import queries_on  # noqa: PLC0415
 
     return queries_on(tables, service)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
 from itertools import islice
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Optional, Protocol, Union
+from typing import Any, Optional, Protocol, Union
 
 from pydantic import BaseModel
 
@@ -37,9 +37,6 @@ from raytx.orchestrator.values.codec import (
     stored_reader,
 )
 
-if TYPE_CHECKING:
-    from raytx.actors.runtime.query import Query
-
 State = MutableMapping[str, Any]
 # Of a service or operation
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
@@ -51,7 +48,6 @@ HANDLER = re.compile(r"(prepare|commit|rollback|perform|ask)_([a-z][a-z0-9_]{0,6
 QUERY = re.compile(r"query_([a-z][a-z0-9_]{0,63})")
 _MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-# The class may be older than queries
 # State and request
 _QUERY_ARGUMENTS = 2
 # Names at least this similar are taken for misspelt ones; see `difflib.SequenceMatcher.ratio`
@@ -395,10 +391,6 @@ class BoundService(Protocol):
     """What the runtime needs of a service."""
 
     name: str
-
-    @property
-    def bound_queries(self) -> Mapping[str, Query]:
-        """The queries by name."""
 
     @property
     def bound(self) -> Mapping[str, Operation]:
