@@ -1,4 +1,4 @@
-"""`Service`, the base class of services: a plain class with a few methods for each operation."""
+"""`Service` and `SerializableService`: plain classes with methods for each operation."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ if TYPE_CHECKING:
         Watch,
     )
 
-__all__ = ["Call", "NotYet", "Operation", "Refused", "Service", "State"]
+__all__ = ["Call", "NotYet", "Operation", "Refused", "SerializableService", "Service", "State"]
+
+_KEEP_DATA_ELSEWHERE = ("raytx.actors.sql_service", "raytx.actors.http_service")
 
 
 class Service:
@@ -83,6 +85,7 @@ class Service:
     call_ms_max: int = CALL_MS_MAX
     # See `Participant`
     has_own_tables = False
+    is_serializable = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -183,3 +186,38 @@ class Service:
     def local_history(self, journal: Journal) -> Iterator[StepState]:
         """Every state that any step ever had in a journal, in the order of writing."""
         return row_history(journal)
+
+
+class SerializableService(Service):
+    """Base class of services whose transactions behave as if they ran one at a time.
+
+    A subclass has a `name` and one method for each operation x: `transact_x(state, request)`, which
+    returns a result or `Refused`. Requests and results are pydantic models. There is no commit and
+    no rollback to write: raytx locks the keys that the handler reads and writes, buffers its
+    writes, and applies them if the transaction commits.
+
+    A handler must be a deterministic function of the state and the request, because it runs again
+    after it has waited for a lock. It sees the committed state, and the writes of its own
+    transaction's earlier steps. One step may use 10,000 keys and 4 MiB. Iteration, `len` and
+    `state.scan` also keep other transactions from creating or deleting keys.
+
+    `query_x(state, request)` reads the committed state and takes no locks. `audit` is that of a
+    `Service`.
+
+    Raises:
+        DefiniteError: E_SERVICE_DEFINITION if a method or annotation is wrong, or the class has a
+            `prepare_x`, `commit_x`, `rollback_x`, `perform_x` or `ask_x`.
+    """
+
+    is_serializable = True
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        for base in cls.__mro__[1:]:
+            if base.__module__ in _KEEP_DATA_ELSEWHERE:
+                raise definition_error(
+                    cls,
+                    f"its base class {base.__name__}",
+                    "keeps its data where raytx cannot lock it: derive from only one of "
+                    f"{base.__name__} and SerializableService",
+                )
+        super().__init_subclass__(**kwargs)

@@ -45,11 +45,11 @@ _ORDER = ("prepare", "perform", "ask", "commit", "rollback")
 _FINISHERS = ("commit", "rollback")
 
 HANDLER = re.compile(r"(prepare|commit|rollback|perform|ask)_([a-z][a-z0-9_]{0,63})")
+TRANSACT = re.compile(r"transact_([a-z][a-z0-9_]{0,63})")
 QUERY = re.compile(r"query_([a-z][a-z0-9_]{0,63})")
 _MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-# State and request
-_QUERY_ARGUMENTS = 2
+_STATE_AND_REQUEST = 2
 # Names at least this similar are taken for misspelt ones; see `difflib.SequenceMatcher.ratio`
 _SIMILARITY_MIN = 0.8
 
@@ -145,15 +145,16 @@ class Operation:
 
     Attributes:
         name: of the operation, without `prepare_` or `perform_`.
-        prepares: True where it has prepare, commit and rollback, False where it has perform.
+        prepares: True if it votes before the decision (prepare or transact), False for a perform.
         request: model of the request.
         result: model of what prepare or perform returns.
-        run: prepare or perform; takes (state, request), and the answer of `ask` if there is one.
+        run: prepare, perform or transact; takes (state, request), and the answer of `ask`, if any.
         commit: takes (state, request, result).
         rollback: takes (state, request, result).
         ask: the asynchronous call that runs before `run` and has no state.
         is_async: whether the handlers are `async def`, and take a `Call` instead of the state.
         call_ms_max: how long one asynchronous call may take.
+        locks: whether it is a `transact_x`, which has no commit and no rollback.
         request_is_frozen: whether no handler can change a request, so that commit may get the
             object of prepare.
     """
@@ -168,6 +169,7 @@ class Operation:
     ask: Callable[[Any], Awaitable[Any]] | None = None
     is_async: bool = False
     call_ms_max: int = CALL_MS_MAX
+    locks: bool = False
     request_is_frozen: bool = field(init=False)
     _read_stored: Callable[[Any], BaseModel] = field(init=False, repr=False)
     _read_request: Callable[[Any], BaseModel] = field(init=False, repr=False)
@@ -267,6 +269,8 @@ class Operation:
 
 def operation_names(cls: type) -> dict[str, bool]:
     """Find and check the operations of a class; True means that one prepares, False performs."""
+    if _is_serializable(cls):
+        return dict.fromkeys(_locking_operation_names(cls), True)
     found = find_handlers(cls)
     for name, parts in found.items():
         check_complete(cls, name, parts)
@@ -278,6 +282,8 @@ def operation_names(cls: type) -> dict[str, bool]:
 
 
 def bind_operations(service: object) -> dict[str, Operation]:
+    if _is_serializable(type(service)):
+        return _bind_locking(service)
     return {
         name: _bind(service, name, prepares)
         for name, prepares in operation_names(type(service)).items()
@@ -328,6 +334,75 @@ def _bind(service: object, name: str, prepares: bool) -> Operation:  # noqa: FBT
     )
 
 
+def _is_serializable(cls: type) -> bool:
+    return getattr(cls, "is_serializable", False) is True
+
+
+def _locking_operation_names(cls: type) -> list[str]:
+    """Find and check the `transact_x` methods of a serializable service."""
+    for name, parts in find_handlers(cls).items():
+        raise definition_error(
+            cls,
+            f"{min(parts, key=_ORDER.index)}_{name}",
+            "is not allowed in a SerializableService, where every write takes a lock: "
+            f"{_write_transact(name)}, or move it to a Service; rename it if it is not a handler",
+        )
+    methods = [one for one in dir(cls) if one.startswith("transact_")]
+    names = [one.removeprefix("transact_") for one in methods if callable(getattr(cls, one))]
+    for name in names:
+        _check_transact(cls, name)
+    return names
+
+
+def _check_transact(cls: type, name: str) -> None:
+    method = f"transact_{name}"
+    if TRANSACT.fullmatch(method) is None:
+        raise definition_error(
+            cls,
+            method,
+            "is not a handler: an operation's name has lower-case letters, digits and _ only",
+        )
+    _check_state_method(
+        cls,
+        method,
+        _write_transact(name),
+        "a serializable service makes no external calls (move them to a Service)",
+    )
+
+
+def _write_transact(name: str) -> str:
+    return f"write `def transact_{name}(self, state: State, request: ...) -> ...`"
+
+
+def _bind_locking(service: object) -> dict[str, Operation]:
+    cls, bound = type(service), {}
+    for name in _locking_operation_names(cls):
+        method = f"transact_{name}"
+        hints = annotations_of(cls, method)
+        if NotYet in _members(hints["return"]):
+            raise definition_error(
+                cls,
+                method,
+                "must not return NotYet: raytx makes a step wait for its locks, "
+                "so return a result or Refused",
+            )
+        request = expect_model(cls, method, "its request", hints["arguments"][1])
+        result = besides(hints["return"], Refused)
+        bound[name] = Operation(
+            name=name,
+            prepares=True,
+            request=request,
+            result=expect_model(cls, method, "one result besides Refused", result),
+            run=getattr(service, method),
+            locks=True,
+        )
+    if not bound:
+        raise definition_error(
+            cls, "transact_x", f"is missing, so it has no operation: {_write_transact('x')}"
+        )
+    return bound
+
+
 def annotations_of(cls: type, method: str) -> Mapping[str, Any]:
     """Resolve a method's annotations: the list of its `arguments` after self, and its `return`."""
     function = inspect.getattr_static(cls, method)
@@ -367,13 +442,13 @@ def _result_model(cls: type, method: str, annotation: Any) -> type[BaseModel]:
 
 def besides(annotation: Any, *others: type) -> Any:
     """The only member of a union besides these types; None if there is none, or several."""
-    members = typing.get_args(annotation) if _is_union(annotation) else (annotation,)
-    left = [member for member in members if member not in others]
+    left = [member for member in _members(annotation) if member not in others]
     return left[0] if len(left) == 1 else None
 
 
-def _is_union(annotation: Any) -> bool:
-    return typing.get_origin(annotation) in (Union, types.UnionType)
+def _members(annotation: Any) -> tuple[Any, ...]:
+    is_union = typing.get_origin(annotation) in (Union, types.UnionType)
+    return typing.get_args(annotation) if is_union else (annotation,)
 
 
 def expect_model(cls: type, method: str, what: str, annotation: Any) -> type[BaseModel]:
@@ -537,23 +612,26 @@ def check_query(cls: type, name: str) -> None:
         raise definition_error(
             cls, method, "is no query, whose name has lower-case letters, digits and _ only"
         )
-    function = _plain_method(cls, method)
     right = f"write `def {method}(self, state: State, request: ...) -> ...`"
+    _check_state_method(cls, method, right, "a query only reads the state")
+
+
+def _check_state_method(cls: type, method: str, right: str, why_synchronous: str) -> None:
+    """Reject a method that is not a plain function of the state and a request."""
+    function = _plain_method(cls, method)
     for one in _wrapped(function):
         if inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one):
-            raise definition_error(
-                cls, method, f"is `async def`, but a query only reads the state: {right}"
-            )
+            raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")
         if inspect.isgeneratorfunction(one):
             raise definition_error(
                 cls, method, "has a yield, and nobody iterates over it: return instead"
             )
     given = len(inspect.signature(function).parameters) - 1
-    if given != _QUERY_ARGUMENTS:
+    if given != _STATE_AND_REQUEST:
         raise definition_error(
             cls, method, f"takes {given} arguments after self, must take 2: {right}"
         )
-    _check_arguments(cls, method, name, function, _QUERY_ARGUMENTS)
+    _check_arguments(cls, method, method.partition("_")[2], function, _STATE_AND_REQUEST)
 
 
 def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any]) -> None:

@@ -96,11 +96,14 @@ class Participant(Protocol):
     name: str
     # Whether its state is in the app's own tables in PostgreSQL, and not in its store
     has_own_tables: bool
+    # Whether it is a `SerializableService`: each of its steps is a locking step
+    is_serializable: bool
 
     def operations(self) -> Mapping[str, bool]:
         """Return the operations by name: True for those that prepare, False for performs.
 
-        An operation that prepares has a commit and a rollback too.
+        An operation that prepares has a commit and a rollback too, unless the service is
+        serializable: its `transact_x` operations are all True.
         """
 
     def external_operations(self) -> set[str]:

@@ -1,0 +1,95 @@
+"""A serializable service has only `transact_x` operations; mistakes say what to write."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from raytx.actors.http_service import HttpService
+from raytx.actors.service import NotYet, Refused, SerializableService, Service, State
+from raytx.actors.sql_service import SqlService
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+
+
+class Seat(BaseModel):
+    row: int = 1
+
+
+def book(self: Any, state: State, request: Seat) -> Seat | Refused:
+    return request
+
+
+async def async_book(self: Any, state: State, request: Seat) -> Seat:
+    return request
+
+
+def undecided(self: Any, state: State, request: Seat) -> Seat | NotYet:
+    return request
+
+
+def yielding(self: Any, state: State, request: Seat) -> Seat:
+    yield request
+
+
+def stateless(self: Any, request: Seat) -> Seat:
+    return request
+
+
+def untyped(self: Any, state: State, request: dict) -> Seat:
+    return Seat()
+
+
+def resultless(self: Any, state: State, request: Seat) -> None: ...
+
+
+def define(*bases: type, **members: Any) -> Service:
+    return type("Hall", bases or (SerializableService,), {"name": "hall", **members})()
+
+
+def test_its_operations_lock() -> None:
+    hall = define(transact_book=book, query_seat=book, transact_limit=3)
+    assert (hall.is_serializable, hall.operations()) == (True, {"book": True})
+    assert (hall.external_operations(), list(hall.models_of_queries())) == (set(), ["seat"])
+    operation = hall.bound["book"]
+    assert (operation.locks, operation.request, operation.result) == (True, Seat, Seat)
+
+
+def test_a_plain_service_ignores_transact_methods() -> None:
+    hall = define(Service, transact_book=async_book, perform_ring=book)
+    assert (hall.is_serializable, hall.operations()) == (False, {"ring": False})
+    assert not hall.bound["ring"].locks
+
+
+@pytest.mark.parametrize("part", ["prepare", "commit", "rollback", "perform", "ask"])
+def test_the_handlers_of_other_services_are_refused(part: str) -> None:
+    with pytest.raises(DefiniteError, match=f"{part}_pay is not allowed.*`def transact_pay"):
+        define(transact_book=book, **{f"{part}_pay": book})
+
+
+@pytest.mark.parametrize(
+    ("members", "advice"),
+    [
+        ({}, "has no operation: write `def transact_x"),
+        ({"transact_Book": book}, "lower-case letters"),
+        ({"transact_book": async_book}, "makes no external calls.*write `def transact_book"),
+        ({"transact_book": undecided}, "must not return NotYet"),
+        ({"transact_book": yielding}, "has a yield"),
+        ({"transact_book": stateless}, "must take 2: write `def transact_book"),
+        ({"transact_book": staticmethod(book)}, "must be a plain method"),
+        ({"transact_book": untyped}, "must annotate its request with a pydantic model"),
+        ({"transact_book": resultless}, "must annotate one result besides Refused with"),
+    ],
+)
+def test_a_wrong_definition_says_what_to_write(members: dict[str, Any], advice: str) -> None:
+    with pytest.raises(DefiniteError, match=f"service Hall: .*{advice}") as raised:
+        define(**members)
+    assert raised.value.code == ErrorCode.SERVICE_DEFINITION
+
+
+@pytest.mark.parametrize("other", [SqlService, HttpService])
+def test_data_that_is_kept_elsewhere_cannot_be_locked(other: type) -> None:
+    for bases in [(SerializableService, other), (other, SerializableService)]:
+        with pytest.raises(DefiniteError, match=f"only one of {other.__name__} and Serializ"):
+            define(*bases, transact_book=book)
