@@ -109,6 +109,11 @@ class ErrorCode(StrEnum):
     NOT_RESOLVABLE = "E_NOT_RESOLVABLE"
     TOO_LATE = "E_TOO_LATE"
     UNAUTHORIZED = "E_UNAUTHORIZED"
+    FLOW_FAILED = "E_FLOW_FAILED"
+    REPLAY = "E_REPLAY"
+    WAIT_TIMEOUT = "E_WAIT_TIMEOUT"
+    UNKNOWN_EVENT = "E_UNKNOWN_EVENT"
+    EVENT_CONFLICT = "E_EVENT_CONFLICT"
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,9 +346,10 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "use `raytx cancel` if the transaction is undecided; otherwise wait or use `raytx retry`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
-        "the transaction was already decided differently, or has ended",
+        "the transaction was already decided differently or has ended, or the wait for this event "
+        "has timed out",
         True,
-        "operator actions",
+        "operator actions, transaction log",
         "see `raytx show` for its outcome",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
@@ -351,5 +357,37 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         True,
         "HTTP API",
         "send the token of `raytx serve`: Authorization: Bearer TOKEN",
+    ),
+    ErrorCode.FLOW_FAILED: CatalogueEntry(
+        "a flow's function raised an unexpected exception or broke a rule. The flow is aborted, or "
+        "parked if it has waited before",
+        True,
+        "shard",
+        "fix the line that the message names and reload, or cancel the transaction",
+    ),
+    ErrorCode.REPLAY: CatalogueEntry(
+        "on replay, a flow asked for other steps than those in the log. It is aborted, or parked "
+        "if it has waited before",
+        True,
+        "shard",
+        "make the function deterministic, or restore it and deploy the change as a new version",
+    ),
+    ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
+        "the flow was aborted because an event did not arrive in time",
+        True,
+        "shard",
+        "submit with a new key, or catch `WaitTimeout` in the flow",
+    ),
+    ErrorCode.UNKNOWN_EVENT: CatalogueEntry(
+        "the transaction's flow has no event with this name",
+        True,
+        "client, shard",
+        "use one of the names in the flow's `events`",
+    ),
+    ErrorCode.EVENT_CONFLICT: CatalogueEntry(
+        "the flow has already accepted this event with a different body",
+        True,
+        "transaction log",
+        "see `raytx show` for the accepted event; use `item` to send several events of one name",
     ),
 }

@@ -13,6 +13,20 @@ from pydantic.errors import PydanticUserError
 NESTING_MAX = 64
 # Steps of a saga
 STEPS_MAX = 128
+# Of a flow: its steps, its logged stages, and its encoded results and events together
+FLOW_STEPS_MAX = 1_024
+FLOW_STAGES_MAX = 256
+FLOW_BYTES_MAX = 16 * 1024 * 1024
+# Encoded body of an event, and the item that tells events of one name apart
+EVENT_BYTES_MAX = 64 * 1024
+ITEM_CHARS_MAX = 256
+# One wait of a flow
+FLOW_WAIT_MS_MAX = 90 * 24 * 3_600_000
+# The keys that one locking step may lock, and the size of its lock row
+LOCK_KEYS_MAX = 10_000
+LOCK_ROW_BYTES_MAX = 4 * 1024 * 1024
+# How long an undecided transaction may hold locks
+LOCK_MS_MAX = 60_000
 # Encoded result of one step
 RESULT_BYTES_MAX = 4 * 1024 * 1024
 # Encoded request of one step: it may contain the input and several results

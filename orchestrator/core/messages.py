@@ -15,6 +15,15 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 SCHEMA_VERSION = 1
 
+# An execution is one run of a transaction's locking steps. It is a number made of the shard's epoch
+# and a counter, so that a later execution is always larger. Compensating steps have 0.
+ALL_EXECUTIONS = 1 << 62
+_EXECUTION_COUNTER_BITS = 24
+
+
+def first_execution(epoch: int) -> int:
+    return epoch << _EXECUTION_COUNTER_BITS | 1
+
 
 class Wire(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base of all messages and records."""
@@ -25,6 +34,8 @@ class Kind(IntEnum):
     COMMIT = 1
     ROLLBACK = 2
     PERFORM = 3
+    # Only in answer to an inquiry: the step's flow sleeps, so the service stops asking about it
+    ASLEEP = 4
 
 
 class Status(IntEnum):
@@ -68,6 +79,19 @@ class Command(Wire, frozen=True):
     resolved: bool = False
     # An operator has asked for this attempt: the service runs it even if the step is quarantined
     retried: bool = False
+    # Locking steps only. A commit applies this execution; a rollback drops those up to this one
+    execution: int = 0
+    # A locking prepare after a restart: its reads take exclusive locks
+    exclusive: bool = False
+
+
+class LockWait(Wire, frozen=True):
+    """The lock that a step waits for."""
+
+    # None: the set of all keys, which iteration locks
+    key: str | None
+    # The transaction that holds the lock, or waits for it and is older
+    holder: str
 
 
 class Reply(Wire, frozen=True):
@@ -85,6 +109,10 @@ class Reply(Wire, frozen=True):
     calls: int = 0
     # NOT_YET: when the command is to be sent again at the earliest
     retry_after_ms: int = 0
+    # That of the command
+    execution: int = 0
+    # WORKING: set if the step waits for a lock
+    lock: LockWait | None = None
 
 
 class CommandBatch(Wire, frozen=True):
@@ -98,6 +126,9 @@ class CommandBatch(Wire, frozen=True):
     # The log's retention watermark, Unix ms, and the older transactions that it does not apply to
     watermark_ms: int = 0
     exempt: list[str] = []
+    # The highest log sequence that the shard has heard of, and the history that it belongs to
+    stamp: int = 0
+    history: str = ""
 
 
 class ReplyBatch(Wire, frozen=True):
@@ -116,6 +147,10 @@ class Inquiry(Wire, frozen=True):
     step: str
     # The highest that the participant has seen for the partition
     epoch: int
+    # That of the lock row; 0 for a compensating step
+    execution: int = 0
+    # An older transaction waits for one of the row's locks
+    wound: bool = False
 
 
 class SubmitRequest(Wire, frozen=True):
@@ -138,12 +173,36 @@ class CancelRequest(Wire, frozen=True):
     transaction: str = ""
 
 
+class Until(IntEnum):
+    """When a lookup is answered, unless the outcome comes first."""
+
+    OUTCOME = 0
+    # As soon as the transaction is durable, with ACCEPTED
+    ACCEPTED = 1
+
+
 class LookupRequest(Wire, frozen=True):
     """A client asks for the outcome of a transaction, by id or, if that is empty, by key."""
 
     number: int
     key: str
     transaction: str = ""
+    # Of saga and input; if given, a transaction with another one is a key conflict
+    fingerprint: bytes = b""
+    until: Until = Until.OUTCOME
+
+
+class SignalRequest(Wire, frozen=True):
+    """A client sends an event to a flow, by id or, if that is empty, by key."""
+
+    number: int
+    key: str
+    transaction: str
+    event: str
+    item: str
+    # Msgpack
+    body: bytes
+    sender: str = ""
 
 
 class ActKind(IntEnum):
@@ -168,6 +227,24 @@ class ActRequest(Wire, frozen=True):
     step: str = ""
 
 
+class Committing(Wire, frozen=True):
+    """A transaction whose COMMIT is in the log, but perhaps not yet in every ledger."""
+
+    transaction: str
+    # As in `Decided`
+    execution: int = 0
+    commits: list[str] | None = None
+
+
+class Position(Wire, frozen=True):
+    """A point in the log, at which a snapshot reads several services."""
+
+    sequence: int
+    # Names the database's history: after a failover, sequence numbers can recur
+    history: str
+    committing: list[Committing]
+
+
 class QueryRequest(Wire, frozen=True):
     number: int
     # Name of the query
@@ -179,6 +256,8 @@ class QueryRequest(Wire, frozen=True):
 class QueryBatch(Wire, frozen=True):
     schema: int
     queries: list[QueryRequest]
+    # If given, all the queries run on the state at this position
+    position: Position | None = None
 
 
 class QueryReply(Wire, frozen=True):
@@ -207,11 +286,14 @@ class ClientBatch(Wire, frozen=True):
     cancels: list[CancelRequest] = []
     lookups: list[LookupRequest] = []
     acts: list[ActRequest] = []
+    signals: list[SignalRequest] = []
+    # False for clients of releases without flows, which get RETRY instead of WAITING
+    knows_waiting: bool = False
 
     @property
     def empty(self) -> bool:
         """Whether it has no request, and only fetches answers."""
-        return not (self.submits or self.cancels or self.lookups or self.acts)
+        return not (self.submits or self.cancels or self.lookups or self.acts or self.signals)
 
 
 class OutcomeStatus(IntEnum):
@@ -223,6 +305,10 @@ class OutcomeStatus(IntEnum):
     RETRY = 3
     # An operator's action is done and sent `attempts` messages; the transaction goes on
     ACTED = 4
+    # The flow sleeps, and the shard has forgotten the request; `results` has those so far
+    WAITING = 5
+    # The transaction, or the event, is durable
+    ACCEPTED = 6
 
 
 class StepResult(Wire, frozen=True):
@@ -230,6 +316,17 @@ class StepResult(Wire, frozen=True):
 
     step: str
     result: bytes
+
+
+class FlowWait(Wire, frozen=True):
+    """What a flow waits for."""
+
+    # Empty for a timer
+    event: str
+    item: str
+    # Wall clock, Unix ms
+    since_ms: int
+    until_ms: int
 
 
 class OutcomeMessage(Wire, frozen=True):
@@ -247,6 +344,12 @@ class OutcomeMessage(Wire, frozen=True):
     retry_after_ms: int = 0
     # COMMITTED: `results` lacks the result of at least one step
     incomplete: bool = False
+    # COMMITTED or ABORTED: every service has acknowledged its commit or rollback
+    applied: bool = False
+    # COMMITTED: what the flow returned, msgpack
+    value: bytes = b""
+    # WAITING
+    wait: FlowWait | None = None
 
 
 class OutcomeBatch(Wire, frozen=True):

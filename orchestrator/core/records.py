@@ -6,7 +6,8 @@ from enum import IntEnum
 
 import msgspec
 
-from raytx.orchestrator.core.messages import ActKind, Wire
+from raytx.orchestrator.core.messages import ActKind, FlowWait, Wire
+from raytx.orchestrator.core.retry import RetryPolicy
 
 RECORD_SCHEMA = 1
 
@@ -44,6 +45,82 @@ class Begun(Wire, frozen=True, tag="begun"):
     business_key: str = ""
     # The submitter's position in a trace, also for a shard that recovers the transaction
     traceparent: str = ""
+    # Its steps are in its own records, not in the app's definition
+    is_flow: bool = False
+
+
+class LoggedStep(Wire, frozen=True):
+    """A step of a flow: enough to finish it, and to check a replay, without the flow's function."""
+
+    name: str
+    service: str
+    operation: str
+    # Of operation and request; empty where `request` is given
+    fingerprint: bytes = b""
+    # None: the default
+    finish_retry: RetryPolicy | None = None
+    # Only for a step after the commit, msgpack
+    request: bytes = b""
+
+
+class StepAnswer(Wire, frozen=True):
+    """How a step of a flow ended: with its result, or with the code of its failure."""
+
+    step: str
+    # Msgpack
+    result: bytes = b""
+    code: str = ""
+    message: str = ""
+
+
+class Staged(Wire, frozen=True, tag="stage"):
+    """A stage of a flow: compensating steps, or one wait. Durable before any of them is sent."""
+
+    transaction: str
+    # From 0
+    number: int
+    at_ms: int
+    # To the steps of the previous stage, in their order; empty after a wait
+    answers: list[StepAnswer]
+    steps: list[LoggedStep]
+    wait: FlowWait | None = None
+    # These two only in stage 0, so that a flow can be cancelled when its version is missing
+    reversed_rollback: bool = False
+    after_abort: list[LoggedStep] = []  # noqa: RUF012
+
+
+class Woken(Wire, frozen=True, tag="woken"):
+    """Ends the wait of a stage. The log sets `by_event` when it stores the record."""
+
+    transaction: str
+    stage: int
+    at_ms: int
+    by_event: bool = False
+
+
+class Signalled(Wire, frozen=True, tag="signalled"):
+    """An event for a flow; the first of a name and item wins."""
+
+    transaction: str
+    event: str
+    item: str
+    # Msgpack
+    body: bytes
+    sender: str
+    at_ms: int
+
+
+class FlowEnd(Wire, frozen=True):
+    """The part of a flow that is logged with its decision."""
+
+    # To the steps of the last stage, and to the locking steps
+    answers: list[StepAnswer] = []  # noqa: RUF012
+    # Those of the last execution
+    locking: list[LoggedStep] = []  # noqa: RUF012
+    # The steps after the commit, with their requests
+    performs: list[LoggedStep] = []  # noqa: RUF012
+    # What the function returned, msgpack
+    value: bytes = b""
 
 
 class Decided(Wire, frozen=True, tag="decided"):
@@ -60,6 +137,11 @@ class Decided(Wire, frozen=True, tag="decided"):
     # Of a commit: `Saga.outline`, which says where the results are whatever is deployed later.
     # Empty in data formats 1 to 3 as they were first released
     outline: str = ""
+    # The execution whose lock rows commit; 0 without locking steps
+    execution: int = 0
+    # Of a flow: the steps that commit, locking ones included. All others are rolled back
+    commits: list[str] | None = None
+    flow: FlowEnd | None = None
 
 
 class Ended(Wire, frozen=True, tag="ended"):
@@ -130,7 +212,19 @@ class Act(Wire, frozen=True, tag="act"):
     service: str = ""
 
 
-Record = Begun | Decided | Ended | Parked | CancelledKey | Resolved | Act
+Record = (
+    Begun | Decided | Ended | Parked | CancelledKey | Resolved | Act | Staged | Woken | Signalled
+)
+
+
+class FlowRecords(Wire, frozen=True):
+    """The records of a flow between its Begun and its decision, each kind in the log's order."""
+
+    stages: list[Staged] = []  # noqa: RUF012
+    wakes: list[Woken] = []  # noqa: RUF012
+    events: list[Signalled] = []  # noqa: RUF012
+    # When the sleeper is due, Unix ms; None while the flow is awake
+    wake_ms: int | None = None
 
 
 class StoredTransaction(Wire, frozen=True):
@@ -149,6 +243,8 @@ class StoredTransaction(Wire, frozen=True):
     waits: list[Parked] = []  # noqa: RUF012
     # Reliable only in a `TakeReply`: it began before a failover or restore that may have lost data
     predates_loss: bool = False
+    # Set if and only if `begun.is_flow`
+    flow: FlowRecords | None = None
 
 
 class AppendStatus(IntEnum):
@@ -224,6 +320,23 @@ class AppendReply(Wire, frozen=True):
     dropped: bool = False
     # The version of `Pauses`
     pauses: int = 0
+    # The log's sequence after this append: see `Position`
+    stamp: int = 0
+
+
+class DueRequest(Wire, frozen=True):
+    """A shard asks which sleepers of its partitions are due."""
+
+    partitions: list[int]
+    # Wall clock, Unix ms
+    now_ms: int
+    # At most so many undecided ones, the earliest first. Decided ones do not count against it
+    limit: int
+
+
+class DueSleeper(Wire, frozen=True):
+    transaction: str
+    stage: int
 
 
 class LoadRequest(Wire, frozen=True):
@@ -256,6 +369,9 @@ class TakeReply(Wire, frozen=True):
     restarts: int
     exempt: list[str] = []  # noqa: RUF012
     pauses: Pauses = NOTHING_PAUSED
+    # The log's sequence and history: see `Position`
+    stamp: int = 0
+    history: str = ""
 
 
 def encode(value: Wire) -> bytes:

@@ -233,6 +233,7 @@ class Saga:
         _check_parts(self)
         object.__setattr__(self, "open_ended", is_open_ended(self.input))
         object.__setattr__(self, "by_name", _index(self.name, self.steps))
+        self._check_steps()
         object.__setattr__(self, "layers", _layers(self.name, self.by_name))
         object.__setattr__(self, "ancestors", _ancestors(self.by_name, self.layers))
         reads = {name: tuple(sorted(found)) for name, found in self.ancestors.items()}
@@ -249,6 +250,13 @@ class Saga:
         object.__setattr__(
             self, "outline", " ".join(f"{step.name}@{step.service}" for step in self.prepares)
         )
+
+    def _check_steps(self) -> None:
+        if all(step.after_commit for step in self.steps):
+            raise _definition(
+                f"saga {self.name!r} has no step that prepares: add at least one with a "
+                "compensation"
+            )
 
     def validate_input(self, data: Any) -> BaseModel:
         """Turn a caller's input into the model.
@@ -483,10 +491,6 @@ def _index(saga: str, steps: Sequence[Step]) -> dict[str, Step]:
         by_name[step.name] = step
     for step in steps:
         _check_after(saga, step, by_name)
-    if not any(not step.after_commit for step in steps):
-        raise _definition(
-            f"saga {saga!r} has no step that prepares: add at least one with a compensation"
-        )
     return by_name
 
 
