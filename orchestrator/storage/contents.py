@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, LOG_KIND, PURGED, Columns, Snapshot
+from raytx.orchestrator.storage.tables import (
+    FLOW_RECORD_COLUMNS,
+    LEDGER_COLUMNS,
+    LOCK_COLUMNS,
+    LOG_KIND,
+    PURGED,
+    SLEEPER_COLUMNS,
+    Columns,
+    Snapshot,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,6 +51,8 @@ _LOG: Final = (
     Table("keys", "digest, begun_sequence", "digest"),
     Table("facets", "facet, stretch", "facet, stretch"),
     Table("parkings", "txn, sequence", "txn, sequence"),
+    Table("flow_records", FLOW_RECORD_COLUMNS, "txn, sequence"),
+    Table("sleepers", SLEEPER_COLUMNS, "txn"),
     Table("resolutions", "txn, step, sequence, awaited", "txn, step"),
     Table("acts", "number, txn, at_ms, crc, data", "number"),
     Table("pauses", "saga, service, data", "saga, service"),
@@ -51,6 +62,7 @@ _LOG: Final = (
 _SERVICE: Final = (
     Table("ledger", LEDGER_COLUMNS, "txn, step"),
     Table("state", "key, value, crc", "key"),
+    Table("locks", LOCK_COLUMNS, "txn, step"),
     Table("epochs", "partition, epoch", "partition"),
 )
 _META: Final = (

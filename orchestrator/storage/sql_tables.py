@@ -19,7 +19,9 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.tables import (
+    ALL_ROWS,
     LEDGER_COLUMNS,
+    LOCK_COLUMNS,
     OPEN_STATES,
     Columns,
     LogMemory,
@@ -29,6 +31,7 @@ from raytx.orchestrator.storage.tables import (
     ServiceTables,
     ShardProgress,
     Sql,
+    key_range,
 )
 
 if TYPE_CHECKING:
@@ -53,6 +56,24 @@ _HELD = (
 )
 
 
+def scan_state(sql: Sql, prefix: str, after: str | None, limit: int) -> list[Columns]:
+    """`ServiceTables.scan`, also for a snapshot."""
+    start, end = key_range(prefix, after)
+    below, bounds = ("", [start]) if end is None else ("AND key < ? ", [start, end])
+    return sql.rows(
+        f"SELECT key, value, crc FROM {sql.prefix}state WHERE key >= ? {below}ORDER BY key LIMIT ?",
+        [*bounds, min(limit, ALL_ROWS)],
+    )
+
+
+def load_lock_rows(sql: Sql, transactions: Sequence[str] | None = None) -> list[Columns]:
+    """`ServiceTables.lock_rows`, also for a snapshot."""
+    query = f"SELECT {LOCK_COLUMNS} FROM {sql.prefix}locks"
+    if transactions is None:
+        return sql.rows(f"{query} ORDER BY txn, step")
+    return sorted(sql.rows_in(f"{query} WHERE txn IN", transactions), key=lambda row: row[:2])
+
+
 class SqlServiceTables(ServiceTables):
     """The reads of a service's owner."""
 
@@ -72,12 +93,24 @@ class SqlServiceTables(ServiceTables):
         query = f"SELECT key FROM {self.sql.prefix}state WHERE key >= ? ORDER BY key LIMIT ?"
         return [key for (key,) in self.sql.rows(query, (start, limit))]
 
-    def open_keys(self) -> list[tuple[str, str]]:
-        query = " UNION ALL ".join(
-            f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state}"
-            for state in OPEN_STATES
-        )
-        return sorted(self.sql.rows(query))
+    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
+        return scan_state(self.sql, prefix, after, limit)
+
+    def open_keys(
+        self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
+    ) -> list[tuple[str, str]]:
+        found: list[Columns] = []
+        for state in OPEN_STATES:
+            # Ordered by the plain column, the query could read the whole ledger by its primary key
+            found += self.sql.rows(
+                f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state} "
+                "AND txn >= ? AND (txn > ? OR step > ?) ORDER BY txn, step || '' LIMIT ?",
+                (after[0], *after, limit),
+            )
+        return sorted(found)[:limit]
+
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
+        return load_lock_rows(self.sql, transactions)
 
     def newest_transaction(self) -> str:
         return self.sql.value(f"SELECT max(txn) FROM {self.sql.prefix}ledger") or ""

@@ -6,6 +6,8 @@ A *store* is the data of the log, or of one service. One process owns it and wri
 
 from __future__ import annotations
 
+import sys
+import zlib
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -32,6 +34,16 @@ LEDGER_COLUMNS: Final = (
     "txn, step, operation, state, fingerprint, request, result, code, message, attempts, "
     "prepared_ms, finished_ms, crc"
 )
+LOCK_COLUMNS: Final = "txn, step, execution, position, data, crc"
+FLOW_RECORD_COLUMNS: Final = "txn, sequence, kind"
+SLEEPER_COLUMNS: Final = "txn, partition, saga, version, stage, sequence, wake_ms"
+# The tables that stores of earlier releases lack
+ADDED_TABLES: Final = {
+    "resolutions": "txn, step, sequence, awaited",
+    "locks": LOCK_COLUMNS,
+    "flow_records": FLOW_RECORD_COLUMNS,
+    "sleepers": SLEEPER_COLUMNS,
+}
 # The states of a ledger row for which something may be held: PREPARED and ASKED
 OPEN_STATES: Final = (0, 5)
 # The meta value that says that ledger rows were purged: the others do not add up to the state
@@ -39,6 +51,13 @@ PURGED: Final = "purged"
 # The log's meta value with (history, last record before it) for the last failovers and restarts
 CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
+ALL_ROWS: Final = 1 << 62
+_BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
+_TEXTS: Final = {
+    *("txn", "key", "saga", "business_key", "code", "message", "service", "step", "operation"),
+    *("facet", "stretch", "incarnation", "run", "name", "uuid"),
+}
+_SURROGATES: Final = range(0xD800, 0xE000)
 
 
 class StoreError(OSError):
@@ -65,6 +84,32 @@ def service_kind(service: str) -> str:
 def service_of(kind: str) -> str:
     """The service whose store has this kind; "" for the log."""
     return kind.partition("/")[2]
+
+
+def type_of(column: str) -> str:
+    """The SQL type of a column, which is the same in all tables of a store."""
+    return "text" if column in _TEXTS else "bytea" if column in _BYTES else "bigint"
+
+
+def lock_row(txn: str, step: str, execution: int, position: int, data: bytes) -> Columns:
+    """A row of `LOCK_COLUMNS` with its checksum; both numbers must fit in 63 bits."""
+    crc = zlib.crc32(data, zlib.crc32(msgspec.msgpack.encode((txn, step, execution, position))))
+    return txn, step, execution, position, data, crc
+
+
+def is_whole_lock(row: Columns) -> bool:
+    """Whether a lock row matches its checksum; damage may have changed the type of any value."""
+    return type(row[4]) is bytes and lock_row(*row[:5]) == row
+
+
+def key_range(prefix: str, after: str | None) -> tuple[str, str | None]:
+    """The inclusive start and the exclusive end of a scan; None if it has no end."""
+    start = prefix if after is None else max(prefix, after + "\0")
+    stem = prefix.rstrip(chr(sys.maxunicode))
+    if not stem:
+        return start, None
+    following = ord(stem[-1]) + 1
+    return start, stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
 
 
 class Tables(ABC):
@@ -150,6 +195,8 @@ class ServiceChanges(msgspec.Struct):
         deleted: (key,) of the state.
         epochs: (partition, epoch).
         meta: (name, value).
+        unlocked: (txn, step) of lock rows to delete, if they exist.
+        locked: from `lock_row`; each replaces its step's row, after the deletions.
     """
 
     new: list[Columns] = []
@@ -159,6 +206,8 @@ class ServiceChanges(msgspec.Struct):
     deleted: list[Columns] = []
     epochs: list[Columns] = []
     meta: list[Columns] = []
+    unlocked: list[Columns] = []
+    locked: list[Columns] = []
 
 
 class ServiceTables(Tables):
@@ -187,8 +236,21 @@ class ServiceTables(Tables):
         """The first keys of the state from `start` on, in order."""
 
     @abstractmethod
-    def open_keys(self) -> list[tuple[str, str]]:
-        """(txn, step) of the ledger rows in `OPEN_STATES`, oldest first."""
+    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
+        """(key, value, crc) of the first keys that have the prefix and are above `after`.
+
+        Keys are ordered by code point, like Python's strings. The cost follows the rows returned.
+        """
+
+    @abstractmethod
+    def open_keys(
+        self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
+    ) -> list[tuple[str, str]]:
+        """(txn, step) of the first ledger rows in `OPEN_STATES` above `after`, oldest first."""
+
+    @abstractmethod
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
+        """All lock rows, or those of some transactions, ordered by transaction and step."""
 
     @abstractmethod
     def newest_transaction(self) -> str:
@@ -417,6 +479,7 @@ class Snapshot(Sql):
     """
 
     meta: Mapping[str, Any]
+    _empty_tables = ""
 
     @abstractmethod
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
@@ -433,3 +496,15 @@ class Snapshot(Sql):
     @abstractmethod
     def close(self) -> None:
         """Release the snapshot; harmless when repeated."""
+
+    def _note_missing(self, tables: Collection[str]) -> None:
+        """Read these tables as empty: a later migration adds them, and readers never migrate."""
+        empty = []
+        for table in sorted(tables):
+            nulls = (f"CAST(NULL AS {type_of(one)})" for one in ADDED_TABLES[table].split(", "))
+            select = f"SELECT {', '.join(nulls)} WHERE 0 = 1"
+            empty.append(f"{self.prefix}{table} ({ADDED_TABLES[table]}) AS ({select})")
+        self._empty_tables = f"WITH {', '.join(empty)} " if empty else ""
+
+    def _with_missing(self, query: str) -> str:
+        return self._empty_tables + query if query.lstrip().startswith("SELECT") else query

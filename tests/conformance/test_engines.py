@@ -4,21 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import closing
 from inspect import getmembers
 
 import pytest
-from loguru import logger
 
-from conformance.engines import (
-    DAY_MS,
-    START_MS,
-    TEXTS,
-    MemoryEngine,
-    PostgresEngine,
-    SqliteEngine,
-    same,
-)
+from conformance.engines import DAY_MS, START_MS, TEXTS, same
 from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
 from conformance.service_batches import run_service
 from raytx.actors.runtime.ledger import RowState
@@ -34,22 +25,6 @@ RUNS = [
     for name, share in (("memory", 4), ("sqlite", 3), ("postgres", 1))
     for seed in range(share * SEEDS)
 ]
-
-
-@pytest.fixture
-def engine(request):
-    """Makes an engine by its name."""
-
-    def make(name: str):
-        if name == "postgres":
-            return PostgresEngine(request.getfixturevalue("postgres").url)
-        return stack.enter_context(closing(SqliteEngine() if name == "sqlite" else MemoryEngine()))
-
-    with ExitStack() as stack:
-        # The shelf's handlers fail on purpose
-        logger.disable("raytx.orchestrator.telemetry.event_log")
-        stack.callback(logger.enable, "raytx.orchestrator.telemetry.event_log")
-        yield make
 
 
 @pytest.mark.parametrize(("name", "seed"), RUNS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -9,12 +10,14 @@ from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
 from raytx.orchestrator.storage.tables import (
+    ALL_ROWS,
     LEDGER_COLUMNS,
     OPEN_STATES,
     PURGED,
     Columns,
     ServiceChanges,
     ServiceTables,
+    key_range,
 )
 
 _STATE: Final = LEDGER_COLUMNS.split(", ").index("state")
@@ -26,6 +29,7 @@ class ServiceContents(Contents):
     Attributes:
         ledger: rows as `LEDGER_COLUMNS`, by transaction and step.
         state: (key, value, crc) by key.
+        locks: rows as `LOCK_COLUMNS`, by transaction and step.
         epochs: the highest one seen of each partition.
     """
 
@@ -33,7 +37,24 @@ class ServiceContents(Contents):
         super().__init__()
         self.ledger: dict[str, Mapping[str, Columns]] = {}
         self.state: dict[str, Columns] = {}
+        self.locks: dict[Columns, Columns] = {}
         self.epochs: dict[int, int] = {}
+        self._keys: list[str] = []
+
+    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
+        """See `ServiceTables.scan`."""
+        start, end = key_range(prefix, after)
+        return [self.state[key] for key in self.keys_between(start, end, limit)]
+
+    def keys_between(self, start: str, end: str | None, limit: int) -> list[str]:
+        first = bisect_left(self._keys, start)
+        stop = len(self._keys) if end is None else bisect_left(self._keys, end)
+        return self._keys[first : min(stop, first + limit)]
+
+    def lock_rows(self, transactions: Collection[str] | None = None) -> list[Columns]:
+        """See `ServiceTables.lock_rows`."""
+        rows = self.locks.values()
+        return sorted(row for row in rows if transactions is None or row[0] in transactions)
 
     def rows(self, transaction: str | None = None) -> list[Columns]:
         """All ledger rows, or those of one transaction, in id order."""
@@ -56,9 +77,16 @@ class ServiceContents(Contents):
             if was := self.ledger.get(txn, {}).get(step):
                 self._put((*was[:3], state, *was[4:9], attempts, was[10], finished_ms, crc))
         for key, value, crc in changes.values:
+            if key not in self.state:
+                insort(self._keys, key)
             self.state[key] = key, bytes(value), crc
         for (key,) in changes.deleted:
-            self.state.pop(key, None)
+            if self.state.pop(key, None):
+                del self._keys[bisect_left(self._keys, key)]
+        for row in changes.unlocked:
+            self.locks.pop(row, None)
+        for row in changes.locked:
+            self.locks[row[:2]] = (*row[:4], bytes(row[4]), row[5])
         self.epochs.update(changes.epochs)
 
     def _put(self, row: Columns) -> None:
@@ -79,10 +107,19 @@ class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
         return [state[key] for key in keys if key in state]
 
     def keys_from(self, start: str, limit: int) -> list[str]:
-        return sorted([key for key in self.contents.state if key >= start])[:limit]
+        return self.contents.keys_between(start, None, limit)
 
-    def open_keys(self) -> list[tuple[str, str]]:
-        return [row[:2] for row in self.contents.rows() if row[_STATE] in OPEN_STATES]
+    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
+        return self.contents.scan(prefix, after, limit)
+
+    def open_keys(
+        self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
+    ) -> list[tuple[str, str]]:
+        keys = [row[:2] for row in self.contents.rows() if row[_STATE] in OPEN_STATES]
+        return [key for key in keys if key > after][:limit]
+
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
+        return self.contents.lock_rows(transactions)
 
     def newest_transaction(self) -> str:
         return max(self.contents.ledger, default="")

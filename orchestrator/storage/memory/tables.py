@@ -32,7 +32,7 @@ class Turn(NamedTuple):
 class Contents(ABC):
     """What the turns of a journal add up to.
 
-    Every attribute is a dictionary whose values never change, so that copies can share them.
+    Every attribute is a dictionary or a list of immutable values, which copies can share.
     """
 
     def __init__(self) -> None:

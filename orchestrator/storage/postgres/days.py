@@ -97,8 +97,14 @@ def suffix_of(connection: Connection, store: StoreEntry, day: int) -> str:
 def create_day(connection: Connection, store: StoreEntry, day: int) -> None:
     """Create a day's partitions, in the caller's transaction."""
     connection.rows("INSERT INTO days VALUES (?, ?)", [store.number, day])
+    create_partitions(connection, store, day, store.by_day)
+
+
+def create_partitions(
+    connection: Connection, store: StoreEntry, day: int, tables: Iterable[str]
+) -> None:
     suffix = suffix_of(connection, store, day)
-    for table in store.by_day:
+    for table in tables:
         # In two steps: `CREATE TABLE ... PARTITION OF` would wait for every reader
         connection.script(f"CREATE TABLE {table}{suffix} (LIKE {table})")
         _attach(connection, table, suffix, day)

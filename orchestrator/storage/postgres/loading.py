@@ -19,7 +19,7 @@ from raytx.orchestrator.storage.postgres.schema import (
 )
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
-from raytx.orchestrator.storage.postgres.turn_function import type_of
+from raytx.orchestrator.storage.tables import type_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

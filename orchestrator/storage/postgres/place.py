@@ -28,6 +28,7 @@ from raytx.orchestrator.storage.postgres.lease import (
 )
 from raytx.orchestrator.storage.postgres.loading import load_schema, unload_schema
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
+from raytx.orchestrator.storage.postgres.migrations import migrate
 from raytx.orchestrator.storage.postgres.schema import (
     StoreEntry,
     create_deployment,
@@ -92,6 +93,7 @@ class PostgresPlace(Place):
             connection.rows(
                 "SELECT pg_advisory_xact_lock(hashtext(?))", [f"raytx {self.url.schema}"]
             )
+            migrate(connection, self.url)
             catalog = read_catalog(connection, self.url)
             if not catalog:
                 create_deployment(connection, self.url)

@@ -22,20 +22,18 @@ from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
 if TYPE_CHECKING:
     from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
-# Rises with every change of the tables, which needs a migration then
-SCHEMA_VERSION: Final = 1
+FIRST_VERSION: Final = 1
 SERVER_VERSION_MIN: Final = 14
 # A transaction that takes longer to end is in the index `transactions_late`
 LATE_MS: Final = 3_600_000
 # The SQLSTATE of a claim that is refused
 NOT_OWNER: Final = "RX001"
-# The tables that have a partition for each day
-LOG_BY_DAY: Final = ("transactions", "records", "keys", "facets")
-SERVICE_BY_DAY: Final = ("ledger",)
+_CREATED: Final = re.compile(r"CREATE TABLE (\w+)")
 
 # Ids and keys are sorted by their bytes, as in Python and SQLite
 _TEXT: Final = 'text COLLATE "C" NOT NULL'
 _NUMBER: Final = "bigint NOT NULL"
+# These three scripts are the first version. Never edit their tables: append to MIGRATIONS.
 _DEPLOYMENT: Final = f"""
 CREATE TABLE deployment (
     one boolean PRIMARY KEY DEFAULT true CHECK (one),
@@ -51,7 +49,7 @@ CREATE TABLE deployment (
     request {_TEXT} DEFAULT ''
 );
 CREATE TABLE code (digest {_TEXT} PRIMARY KEY, archive bytea NOT NULL);  -- of --working-dir
-INSERT INTO deployment (schema) VALUES ({SCHEMA_VERSION});
+INSERT INTO deployment (schema) VALUES ({FIRST_VERSION});
 CREATE TABLE catalog (
     store bigint PRIMARY KEY,
     kind {_TEXT} UNIQUE,
@@ -168,18 +166,67 @@ CREATE TABLE {{p}}epochs (partition bigint PRIMARY KEY, epoch {_NUMBER});
 """
 
 
+class Migration(NamedTuple):
+    """The SQL that brings the log, and each service, to the next version.
+
+    `{p}` stands for a store's prefix. A migration only adds tables, so that readers can read an
+    older version by treating those tables as empty.
+    """
+
+    log: str
+    service: str
+
+
+MIGRATIONS: Final = (
+    Migration(
+        log=f"""
+CREATE TABLE flow_records (txn {_TEXT}, sequence {_NUMBER}, kind {_NUMBER},
+    PRIMARY KEY (txn, sequence)) PARTITION BY RANGE (txn);
+CREATE TABLE sleepers (
+    txn {_TEXT} PRIMARY KEY, partition {_NUMBER}, saga {_TEXT}, version {_NUMBER}, stage {_NUMBER},
+    sequence {_NUMBER}, wake_ms {_NUMBER}
+);
+CREATE INDEX sleepers_due ON sleepers (wake_ms, txn);
+CREATE INDEX sleepers_version ON sleepers (saga, version, txn);
+""",
+        service=f"""
+CREATE TABLE {{p}}locks (
+    txn {_TEXT}, step {_TEXT}, execution {_NUMBER}, position {_NUMBER}, data bytea NOT NULL,
+    crc {_NUMBER}, PRIMARY KEY (txn, step)
+);
+""",
+    ),
+)
+SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
+
+
 class StoreEntry(NamedTuple):
-    """A store in the table `catalog`."""
+    """A store in the table `catalog`, with the version of the deployment's tables."""
 
     number: int
     kind: str
     prefix: str
     uuid: str
+    version: int = SCHEMA_VERSION
 
     @property
     def by_day(self) -> list[str]:
         """Its tables that have a partition for each day."""
-        return [self.prefix + one for one in (SERVICE_BY_DAY if self.prefix else LOG_BY_DAY)]
+        return partitioned_tables(_script(self.prefix, self.version))
+
+    @property
+    def migration(self) -> str:
+        """The SQL that brings it to this program's version."""
+        return _migrations(self.prefix, MIGRATIONS[self.version - FIRST_VERSION :])
+
+    @property
+    def missing_tables(self) -> list[str]:
+        """The tables that `migration` adds, without the prefix."""
+        return [one.removeprefix(self.prefix) for one in _CREATED.findall(self.migration)]
+
+
+def partitioned_tables(script: str) -> list[str]:
+    return re.findall(r"CREATE TABLE (\w+)[^;]*PARTITION BY", script)
 
 
 def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
@@ -190,14 +237,15 @@ def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
     """
     if sql.value("SELECT to_regclass(?) IS NULL", [f'"{url.schema}".histories']):
         return {}
-    if (found := sql.value("SELECT schema FROM deployment")) != SCHEMA_VERSION:
+    found = sql.value("SELECT schema FROM deployment")
+    if found not in range(FIRST_VERSION, SCHEMA_VERSION + 1):
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,
             f"{url.text}: its tables have version {found}, this program knows {SCHEMA_VERSION}: "
             "upgrade",
         )
     rows = sql.rows("SELECT store, kind, prefix, uuid FROM catalog ORDER BY store")
-    return {row[1]: StoreEntry(*row) for row in rows}
+    return {row[1]: StoreEntry(*row)._replace(version=found) for row in rows}
 
 
 def find_store(sql: Sql, url: DatabaseUrl, kind: str) -> StoreEntry:
@@ -238,6 +286,7 @@ def create_deployment(connection: Connection, url: DatabaseUrl) -> None:
     if problem:
         raise DefiniteError(ErrorCode.DATA_DIR, f"{url.text}: {problem}")
     connection.script(("" if schema else f'CREATE SCHEMA "{url.schema}";') + _DEPLOYMENT)
+    connection.rows("UPDATE deployment SET schema = ?", [SCHEMA_VERSION])
 
 
 def create_store(connection: Connection, kind: str) -> StoreEntry:
@@ -248,8 +297,8 @@ def create_store(connection: Connection, kind: str) -> StoreEntry:
     entry = StoreEntry(
         number, kind, "" if kind == LOG_KIND else f"s{number}_{name}_", uuid.uuid4().hex
     )
-    connection.rows("INSERT INTO catalog VALUES (?, ?, ?, ?)", entry)
-    connection.script(_tables_of(entry.prefix))
+    connection.rows("INSERT INTO catalog VALUES (?, ?, ?, ?)", entry[:4])
+    connection.script(_script(entry.prefix, entry.version))
     if kind == LOG_KIND:
         for name, value in (("base_sequence", 1), ("last_record", 0), ("watermark_ms", 0)):
             write_meta(connection, entry, name, value)
@@ -259,8 +308,8 @@ def create_store(connection: Connection, kind: str) -> StoreEntry:
 def table_names(sql: Sql) -> set[str]:
     """The tables of raytx in the schema, without partitions."""
     prefixes = sql.rows("SELECT prefix FROM catalog")
-    stores = "".join(_tables_of(prefix) for (prefix,) in prefixes)
-    return set(re.findall(r"CREATE TABLE (\w+)", _DEPLOYMENT + stores))
+    stores = "".join(_script(prefix, SCHEMA_VERSION) for (prefix,) in prefixes)
+    return set(_CREATED.findall(_DEPLOYMENT + stores))
 
 
 def read_meta(sql: Sql, store: StoreEntry) -> dict[str, Any]:
@@ -278,5 +327,11 @@ def write_meta(sql: Sql, store: StoreEntry, name: str, value: Any) -> None:
     )
 
 
-def _tables_of(prefix: str) -> str:
-    return (_META + (_SERVICE if prefix else _LOG)).format(p=prefix)
+def _script(prefix: str, version: int) -> str:
+    """The SQL that creates a store; a new one cannot differ from a migrated one."""
+    first = (_META + (_SERVICE if prefix else _LOG)).format(p=prefix)
+    return first + _migrations(prefix, MIGRATIONS[: version - FIRST_VERSION])
+
+
+def _migrations(prefix: str, migrations: tuple[Migration, ...]) -> str:
+    return "".join(one.service if prefix else one.log for one in migrations).format(p=prefix)

@@ -49,6 +49,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         "replaced": upsert("ledger", "txn, step", LEDGER_COLUMNS.removeprefix("txn, step, ")),
         "values": upsert("state", "key", "value, crc"),
         "deleted": delete("state", "key"),
+        "unlocked": delete("locks", "txn, step"),
+        "locked": upsert("locks", "txn, step", "execution, position, data, crc"),
         "epochs": upsert("epochs", "partition", "epoch"),
         "meta": upsert("meta", "name", "value"),
     }

@@ -57,7 +57,7 @@ class PostgresSnapshot(PostgresSql, Snapshot):
         if self._connection is None:
             raise StoreError("the snapshot is closed")
         try:
-            return self._connection.rows(query, values)
+            return self._connection.rows(self._with_missing(query), values)
         except psycopg.Error as error:
             raise (
                 user_error(self._url, error) if may_pass(error) else StoreError(describe(error))
@@ -65,7 +65,7 @@ class PostgresSnapshot(PostgresSql, Snapshot):
 
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
         cursor = f"rows_{next(self._cursors)}"
-        self.rows(f"DECLARE {cursor} NO SCROLL CURSOR FOR {query}", values)
+        self.rows(f"DECLARE {cursor} NO SCROLL CURSOR FOR {self._with_missing(query)}", values)
         while len(rows := self.rows(f"FETCH {FETCH_ROWS} FROM {cursor}")) == FETCH_ROWS:
             yield from rows
         self.rows(f"CLOSE {cursor}")
@@ -86,6 +86,10 @@ class PostgresSnapshot(PostgresSql, Snapshot):
             )
             self.meta = {**read_meta(connection, store), "uuid": store.uuid}
             self.prefix = store.prefix
+            self._note_missing(store.missing_tables)
+            # A migration may have committed between the look at the catalog and the snapshot
+            if self._empty_tables and find_store(connection, self._url, self._kind) != store:
+                self.renew()
         except BaseException as error:
             self.close()
             if isinstance(error, psycopg.Error):

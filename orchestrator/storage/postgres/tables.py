@@ -37,6 +37,7 @@ from raytx.orchestrator.storage.postgres.histories import (
     replaced_tables,
     report_loss,
 )
+from raytx.orchestrator.storage.postgres.migrations import migrate
 from raytx.orchestrator.storage.postgres.schema import NOT_OWNER, find_store, read_meta, table_names
 from raytx.orchestrator.storage.postgres.turn_function import Statement, TurnFunction
 from raytx.orchestrator.storage.tables import (
@@ -204,6 +205,7 @@ class PostgresTables(Tables, PostgresSql):
 
     def _take_over(self, connection: Connection, run: str) -> None:
         """Claim the next number, whichever owner has the last one."""
+        migrate(connection, self._url)
         self._store = store = find_store(connection, self._url, self._kind)
         self.uuid, self.prefix = store.uuid, store.prefix
         self._function = TurnFunction(store.prefix, self._STATEMENTS)

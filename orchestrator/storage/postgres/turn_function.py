@@ -11,16 +11,12 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raytx.orchestrator.storage.postgres.connection import Array, array
+from raytx.orchestrator.storage.tables import type_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CLAIM_TYPES: Final = ["bigint"] * 5
-_BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
-_TEXTS: Final = {
-    *("txn", "key", "saga", "business_key", "code", "message", "service", "step", "operation"),
-    *("facet", "stretch", "incarnation", "run", "name", "uuid"),
-}
 
 
 class Statement(NamedTuple):
@@ -28,11 +24,6 @@ class Statement(NamedTuple):
 
     columns: list[str]
     text: str
-
-
-def type_of(column: str) -> str:
-    """The type of a column, which is the same in all tables of a store."""
-    return "text" if column in _TEXTS else "bytea" if column in _BYTES else "bigint"
 
 
 def insert(table: str, columns: str, on_conflict: str = "") -> Statement:

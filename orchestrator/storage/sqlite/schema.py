@@ -118,7 +118,28 @@ TIME_INDEX = statements(
     ),
     "DROP INDEX transactions_code",
 )
-LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (_OPERATOR_TABLES, TIME_INDEX)
+_FLOW_TABLES = statements(
+    """CREATE TABLE flow_records (  -- locates the Stage, Woken and Signalled records of a flow
+    txn TEXT NOT NULL,
+    sequence INTEGER NOT NULL,
+    kind INTEGER NOT NULL,  -- 0: Stage, 1: Woken, 2: Signalled
+    PRIMARY KEY (txn, sequence)
+) WITHOUT ROWID""",
+    """CREATE TABLE sleepers (  -- flows that wait; their transactions.ended_sequence is -1
+    txn TEXT PRIMARY KEY,
+    partition INTEGER NOT NULL,
+    saga TEXT NOT NULL,
+    version INTEGER NOT NULL,
+    stage INTEGER NOT NULL,     -- the number of the wait's stage
+    sequence INTEGER NOT NULL,  -- of its Stage record
+    wake_ms INTEGER NOT NULL    -- when the wait times out; 0: cancelled, 1: its event has arrived
+) WITHOUT ROWID""",
+    "CREATE INDEX sleepers_due ON sleepers (wake_ms)",
+    "CREATE INDEX sleepers_version ON sleepers (saga, version)",
+)
+LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (_OPERATOR_TABLES, TIME_INDEX, _FLOW_TABLES)
+# The oldest schema that readers accept: later migrations only added tables
+READABLE_LOG_SCHEMA: Final = 3
 
 # The tables of the first release. Never edit this: append changes to STORE_MIGRATIONS
 SCHEMA_SQL: Final = (
@@ -139,8 +160,19 @@ SCHEMA_SQL: Final = (
 STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     # For rows that are ASKED, a state that the first release does not know
     statements("CREATE INDEX ledger_asked ON ledger (txn) WHERE state = 5"),
+    statements(
+        """CREATE TABLE locks (  -- the yes votes of a serializable service
+    txn TEXT NOT NULL,
+    step TEXT NOT NULL,
+    execution INTEGER NOT NULL,
+    position INTEGER NOT NULL,  -- orders the steps of one execution
+    data BLOB NOT NULL,         -- msgpack: locks, buffered writes and result
+    crc INTEGER NOT NULL,
+    PRIMARY KEY (txn, step)
+) WITHOUT ROWID"""
+    ),
 )
-# The oldest schema that can be read without a migration: later ones only added indexes
+# The oldest schema that can be read without a migration: later ones added indexes and tables
 READABLE_SCHEMA: Final = 1
 
 

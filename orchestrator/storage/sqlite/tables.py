@@ -366,6 +366,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         "replaced": f"INSERT OR REPLACE {_ROW}",
         "values": "INSERT OR REPLACE INTO state VALUES (?, ?, ?)",
         "deleted": "DELETE FROM state WHERE key = ?",
+        "unlocked": "DELETE FROM locks WHERE txn = ? AND step = ?",
+        "locked": "INSERT OR REPLACE INTO locks VALUES (?, ?, ?, ?, ?, ?)",
         "epochs": "INSERT OR REPLACE INTO epochs VALUES (?, ?)",
         "meta": _SET_META,
     }

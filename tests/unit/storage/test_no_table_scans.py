@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 # Tables with one row per partition, shard, service, pause, or step that waits for an operator.
 SMALL = {"meta", "partitions", "shards", "stores", "pauses", "resolutions", "epochs", "json_each"}
+SMALL |= {"locks", "sqlite_master"}
 OF_WHAT_IS_OPEN = {"transactions_open", "transactions_parked", "ledger_prepared", "ledger_asked"}
 # Statements without a query plan.
 CHECKS = re.compile(r"PRAGMA|BEGIN|COMMIT|ROLLBACK|EXPLAIN|--")

@@ -1,0 +1,60 @@
+"""Upgrade the tables of an earlier release to this program's version.
+
+All stores are migrated in one transaction, so an upgrade that is interrupted leaves the old version
+and can be run again. Every process migrates before it opens or creates a store, which also repeats
+a migration that a failover has lost. Readers never migrate.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raytx.orchestrator.storage.postgres.days import create_partitions
+from raytx.orchestrator.storage.postgres.histories import enter_history
+from raytx.orchestrator.storage.postgres.schema import (
+    SCHEMA_VERSION,
+    StoreEntry,
+    partitioned_tables,
+    read_catalog,
+)
+
+if TYPE_CHECKING:
+    from raytx.orchestrator.storage.postgres.connection import Connection
+    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+
+# Claims the next number of every store for an owner that does not exist
+_FENCE_OWNERS: Final = """
+INSERT INTO turns SELECT DISTINCT ON (store) store, number + 1, -1, decisions, at
+FROM turns ORDER BY store, number DESC"""
+
+
+def migrate(connection: Connection, url: DatabaseUrl) -> None:
+    """Apply the missing migrations, if there are any.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED, a newer program has written the tables.
+    """
+    if not _outdated(connection, url):
+        return
+    # First, because the number of commits that a failover lost is counted from the last claims
+    enter_history(connection)
+    with connection.driver.transaction():
+        # Waits for write transactions in progress, and for another process that migrates
+        connection.script("LOCK TABLE turns IN EXCLUSIVE MODE")
+        if stores := _outdated(connection, url):
+            for store in stores:
+                _migrate_store(connection, store)
+            # An owner of the earlier release would create and drop days without the new tables
+            connection.script(_FENCE_OWNERS)
+            connection.rows("UPDATE deployment SET schema = ?", [SCHEMA_VERSION])
+
+
+def _outdated(connection: Connection, url: DatabaseUrl) -> list[StoreEntry]:
+    return [one for one in read_catalog(connection, url).values() if one.version < SCHEMA_VERSION]
+
+
+def _migrate_store(connection: Connection, store: StoreEntry) -> None:
+    connection.script(store.migration)
+    if tables := partitioned_tables(store.migration):
+        for (day,) in connection.rows("SELECT day FROM days WHERE store = ?", [store.number]):
+            create_partitions(connection, store, day, tables)

@@ -1,0 +1,22 @@
+from contextlib import ExitStack, closing
+
+import pytest
+from loguru import logger
+
+from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
+
+
+@pytest.fixture
+def engine(request):
+    """Makes an engine by its name."""
+
+    def make(name: str):
+        if name == "postgres":
+            return PostgresEngine(request.getfixturevalue("postgres").url)
+        return stack.enter_context(closing(SqliteEngine() if name == "sqlite" else MemoryEngine()))
+
+    with ExitStack() as stack:
+        # The shelf's handlers fail on purpose
+        logger.disable("raytx.orchestrator.telemetry.event_log")
+        stack.callback(logger.enable, "raytx.orchestrator.telemetry.event_log")
+        yield make
