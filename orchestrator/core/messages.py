@@ -34,8 +34,6 @@ class Kind(IntEnum):
     COMMIT = 1
     ROLLBACK = 2
     PERFORM = 3
-    # Only in answer to an inquiry: the step's flow sleeps, so the service stops asking about it
-    ASLEEP = 4
 
 
 class Status(IntEnum):
@@ -129,6 +127,8 @@ class CommandBatch(Wire, frozen=True):
     # The highest log sequence that the shard has heard of, and the history that it belongs to
     stamp: int = 0
     history: str = ""
+    # In answer to inquiries: these flows sleep, so the service stops asking about their holds
+    asleep: list[str] = []
 
 
 class ReplyBatch(Wire, frozen=True):
