@@ -12,13 +12,13 @@ from raytx.actors.runtime.operation import (
     NotYet,
     Operation,
     Refused,
-    State,
     bind_operations,
     check_service_name,
     definition_error,
     operation_names,
 )
 from raytx.actors.runtime.query import Query, bind_queries
+from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app_loop import with_app_loop
@@ -136,7 +136,7 @@ class Service:
 
     def audit(
         self,
-        state: Mapping[str, Any],  # noqa: ARG002 - for subclasses
+        state: State,  # noqa: ARG002 - for subclasses
         rows: Iterable[LedgerRow],  # noqa: ARG002 - for subclasses
         *,
         purged: bool = False,  # noqa: ARG002 - for subclasses

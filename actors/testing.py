@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Self
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.query import QueryState, find_query
-from raytx.actors.runtime.state import BatchState, OperationState
+from raytx.actors.runtime.query import find_query
+from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.core.messages import Command, Kind
@@ -115,9 +115,7 @@ class ServiceBench:
             TypeError: the query writes, or returns something else than its annotation says.
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
-        values = self.state.snapshot()
-        state = QueryState(values.get, lambda: sorted(values))
-        return query.ask(state, query.read_request(encode_plain(request)))[0]
+        return query.ask(self.state.read_only(), query.read_request(encode_plain(request)))[0]
 
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over state and ledger."""
@@ -205,7 +203,8 @@ class PlainState(OperationState):
     """
 
     def __init__(self) -> None:
-        super().__init__(BatchState(lambda _key: None, tuple))
+        self._stored_nothing = BatchState(lambda _key: None, tuple)
+        super().__init__(self._stored_nothing)
 
     def snapshot(self) -> dict[str, bytes]:
         """Return every value, encoded."""
@@ -213,7 +212,18 @@ class PlainState(OperationState):
 
     def restore(self, values: dict[str, bytes]) -> None:
         """Go back to a snapshot."""
-        self._writes = dict(values)
+        self._writes, self._index = dict(values), None
+
+    def read_only(self) -> State:
+        """Return the state as a query sees it."""
+        layer = self.layer()
+        return QueryState(layer.value, layer.keys, layer.scan)
+
+    def layer(self) -> BatchState:
+        """Return the present values as the stored state of a batch."""
+        if self._index is None:
+            self._index = []
+        return self._stored_nothing.layered(self._writes, self._index)
 
 
 def _read_request(operation: Operation, payload: bytes) -> BaseModel:

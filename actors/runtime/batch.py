@@ -526,7 +526,9 @@ class _Batch:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}
         self.waiting: dict[Key, Work] = {}
-        self.state = BatchState(store.value, store.sorted_keys, store.tables.key_length_max)
+        self.state = BatchState(
+            store.value, store.sorted_keys, store.tables.key_length_max, store.scan
+        )
         self.now_ms, self.new_context = now_ms, context_maker()
 
     def put(self, row: Row) -> None:

@@ -16,7 +16,8 @@ from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, call_outside
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.query import Query, QueryState, bind_queries
+from raytx.actors.runtime.query import Query, bind_queries
+from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import ledger_row
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from raytx.actors.runtime.ledger import Key
-    from raytx.actors.runtime.operation import BoundService, State
+    from raytx.actors.runtime.operation import BoundService
     from raytx.actors.runtime.provider import Provider
     from raytx.orchestrator.core.messages import Command
     from raytx.orchestrator.runtime.participant import Watch
@@ -100,7 +101,7 @@ class LocalService:
 
     def query(self, name: str, request: bytes) -> bytes:
         return self._queries[name].reply(
-            QueryState(self.store.value, self.store.sorted_keys), request
+            QueryState(self.store.value, self.store.sorted_keys, self.store.scan), request
         )
 
     def arrive(self, payload: bytes) -> None:
@@ -227,11 +228,14 @@ class JournalReader:
 
     def audit(self) -> ServiceAudit:
         values = {key: value for key, value, _ in sorted(self._contents.state.values())}
-        state = QueryState(values.get, values.keys)
+        state = QueryState(values.get, values.keys, paged(self._read_page))
         return self._audit(state, self.rows(), purged=PURGED in self._contents.meta)
 
     def close(self) -> None:
         """Do nothing: there is no file to close."""
+
+    def _read_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
+        return [row[:2] for row in self._contents.scan(prefix, after, limit)]
 
 
 def row_history(journal: Journal) -> Iterator[StepState]:

@@ -10,7 +10,7 @@ import inspect
 import re
 import types
 import typing
-from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
 from itertools import islice
@@ -19,6 +19,7 @@ from typing import Any, Optional, Protocol, Union
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime.state import State
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -37,7 +38,6 @@ from raytx.orchestrator.values.codec import (
     stored_reader,
 )
 
-State = MutableMapping[str, Any]
 # Of a service or operation
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 # The order in which methods are checked: the first mistake is reported

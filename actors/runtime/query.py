@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -17,42 +17,12 @@ from raytx.actors.runtime.operation import (
     expect_model,
     query_names,
 )
-from raytx.actors.runtime.state import check_key, decode_value
+from raytx.actors.runtime.state import State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, encoded_reader
 from raytx.orchestrator.values.redaction import redact
-
-
-class QueryState(MutableMapping[str, Any]):
-    """The read-only state that a query sees; `read` returns an encoded value, or None."""
-
-    __slots__ = ("_read", "_sorted_keys")
-
-    def __init__(
-        self, read: Callable[[str], bytes | None], sorted_keys: Callable[[], Iterable[str]]
-    ) -> None:
-        self._read, self._sorted_keys = read, sorted_keys
-
-    def __getitem__(self, key: str) -> Any:
-        check_key(key)
-        value = self._read(key)
-        if value is None:
-            raise KeyError(key)
-        return decode_value(value)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._sorted_keys())
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
-
-    def __setitem__(self, key: str, value: Any) -> None:
-        _refuse_write(key)
-
-    def __delitem__(self, key: str) -> None:
-        _refuse_write(key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +46,7 @@ class Query:
             problem = f"it is not msgpack: {error}"
         raise DefiniteError(ErrorCode.INVALID_INPUT, f"{self.name}: {problem}")
 
-    def ask(self, state: QueryState, request: BaseModel) -> tuple[Any, bytes]:
+    def ask(self, state: State, request: BaseModel) -> tuple[Any, bytes]:
         """Run the query; returns its answer, and that encoded (b"" of a `Refused`).
 
         Raises:
@@ -101,7 +71,7 @@ class Query:
             )
         return answer, encoded
 
-    def reply(self, state: QueryState, payload: bytes) -> bytes:
+    def reply(self, state: State, payload: bytes) -> bytes:
         """Answer an encoded request; returns the encoded answer.
 
         Raises:
@@ -173,10 +143,3 @@ def _bind(service: object, name: str) -> Query:
     answer = besides(hints["return"], Refused)
     answer = expect_model(cls, method, "one answer besides Refused", answer)
     return Query(name, request, answer, getattr(service, method))
-
-
-def _refuse_write(key: object) -> NoReturn:
-    raise TypeError(
-        f"state[{key!r}]: a query only reads the state: write in prepare, commit, rollback or "
-        "perform"
-    )

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
-from raytx.actors.runtime.query import Query, QueryState, find_query
+from raytx.actors.runtime.query import Query, find_query
+from raytx.actors.runtime.state import QueryState
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
     QueryBatch,
@@ -149,7 +150,7 @@ class QueryServer:
         return self._limit.run(partial(self._ask, query)) or self._too_long(query)
 
     def _ask(self, query: QueryRequest) -> QueryReply:
-        state = QueryState(self._store.value_for_query, self._store.sorted_keys)
+        state = QueryState(self._store.value_for_query, self._store.sorted_keys, self._store.scan)
         try:
             found = find_query(self._queries, self._service, query.query)
             return QueryReply(query.number, found.reply(state, query.request))

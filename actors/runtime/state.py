@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import heapq
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
-from typing import Any, Final
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final, NoReturn, Protocol
 
 import msgspec
 from ormsgpack import packb
 
 from raytx.orchestrator.limits import is_encodable
-from raytx.orchestrator.storage.tables import ANY_LENGTH
+from raytx.orchestrator.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
 from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, with_extensions
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -18,6 +22,77 @@ _decode = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 _UNREAD: Final = b"\xc1"
 # How msgpack begins bytes of up to 255, up to 65,535 and more bytes
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
+# Up to this many new keys are inserted into a sorted list one by one
+_INSERTS_MAX = 64
+# A scan without a limit begins with a short page, because its caller may stop early
+_PAGE_MIN, _PAGE_MAX = 16, 1_024
+
+# Keys with their encoded values, in key order
+Items = Iterator[tuple[str, bytes]]
+# Takes the arguments of `State.scan`. The limit is only a hint: it goes on if more is asked for.
+Scan = Callable[[str, str | None, int], Items]
+
+
+class State(MutableMapping[str, Any]):
+    """A service's data: a mapping from text keys to values, iterated in key order.
+
+    Reading returns a copy, so assign a value to change it. Queries and audits cannot write.
+    """
+
+    __slots__ = ()
+
+    def scan(
+        self, prefix: str = "", after: str | None = None, limit: int | None = None
+    ) -> Iterator[tuple[str, Any]]:
+        """Iterate over the keys that start with a prefix, with their values, in key order.
+
+        Keys are ordered by code point, like Python's strings, so pad numbers with zeros. The cost
+        follows the number of items read, not the size of the state. A scan sees the writes that
+        were made before this call, and none that are made while it runs.
+
+        Args:
+            prefix: of the keys; by default all keys.
+            after: only keys above this one. Pass the last key of a page to get the next page.
+            limit: at most so many items; by default all.
+
+        Raises:
+            TypeError, ValueError: an argument is invalid; the message names it.
+        """
+        _check_bound("prefix", prefix)
+        if after is not None:
+            _check_bound("after", after)
+        if limit is not None and (type(limit) is not int or limit < 0):
+            raise ValueError(f"state.scan: limit must be a whole number, at least 0; got {limit!r}")
+        most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
+        return islice(self._scan(prefix, after, most), most)
+
+    def __bool__(self) -> bool:
+        return any(True for _ in self)
+
+    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:  # noqa: ARG002 - a hint for subclasses
+        return iter([(key, self[key]) for key in _in_range(sorted(self), prefix, after)])
+
+
+def _check_bound(name: str, text: object) -> None:
+    if not isinstance(text, str):
+        raise TypeError(f"state.scan: {name} must be text; got {text!r}: write str({name})")
+    if not (text.isascii() or is_encodable(text)):
+        raise ValueError(f"state.scan: {name} has half of a character: remove it")
+
+
+def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Scan:
+    """Make a scan of a function that reads one page; pages grow as the caller asks for more."""
+
+    def scan(prefix: str, after: str | None, limit: int) -> Items:
+        size = _PAGE_MIN if limit == ALL_ROWS else max(min(limit, _PAGE_MAX), 1)
+        while True:
+            page = read(prefix, after, size)
+            yield from page
+            if len(page) < size:
+                return
+            after, size = page[-1][0], min(4 * size, _PAGE_MAX)
+
+    return scan
 
 
 def check_key(key: object) -> None:
@@ -45,43 +120,168 @@ def encode_value(key: str, value: Any) -> bytes:
 decode_value = _decode
 
 
-class BatchState:
-    """The stored state, with the writes of one batch.
+class Layer(Protocol):
+    """What an operation's state rests on; `writes` hides `stored`, and None means absent."""
 
-    Values are encoded. None means absent in `stored`, and deleted in `writes`.
+    writes: dict[str, bytes | None]
+    key_length_max: int
+
+    @property
+    def stored(self) -> Callable[[str], bytes | None]:
+        """Reads an encoded value."""
+
+    def keys(self) -> Iterator[str]:
+        """All keys, in order."""
+
+    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+        """See `Scan`."""
+
+
+class BatchState:
+    """A `Layer`: the stored state, with the writes of one batch.
+
+    With `stored_scan`, `stored_keys` must be in order. Without it they are sorted on each use,
+    which suits only small amounts of data. No key is ever removed from `writes`.
     """
 
-    __slots__ = ("_stored_keys", "key_length_max", "stored", "writes")
+    __slots__ = ("_index", "_stored_keys", "_stored_scan", "key_length_max", "stored", "writes")
 
     def __init__(
         self,
         stored: Callable[[str], bytes | None],
         stored_keys: Callable[[], Iterable[str]],
         key_length_max: int = ANY_LENGTH,
+        stored_scan: Scan | None = None,
     ) -> None:
-        self.stored, self._stored_keys = stored, stored_keys
+        self.stored, self._stored_keys, self._stored_scan = stored, stored_keys, stored_scan
         self.key_length_max = key_length_max
         self.writes: dict[str, bytes | None] = {}
+        self._index: list[str] = []
 
-    def keys(self) -> set[str]:
-        """All keys; reads the whole table, so it is not for handlers that run often."""
-        keys = set(self._stored_keys())
-        keys.update(key for key, value in self.writes.items() if value is not None)
-        return keys.difference(key for key, value in self.writes.items() if value is None)
+    def value(self, key: str) -> bytes | None:
+        value = self.writes.get(key, _UNREAD)
+        return self.stored(key) if value is _UNREAD else value
+
+    def keys(self) -> Iterator[str]:
+        stored = self._stored_keys() if self._stored_scan else sorted(self._stored_keys())
+        return _overlaid_keys(stored, self._written("", None))
+
+    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+        stored: Iterable[tuple[str, bytes | None]]
+        if self._stored_scan is None:
+            keys = _in_range(sorted(self._stored_keys()), prefix, after)
+            stored = ((key, self.stored(key)) for key in keys)
+        else:
+            stored = self._stored_scan(prefix, after, limit)
+        return _overlaid(stored, self._written(prefix, after))
+
+    def layered(self, writes: dict[str, bytes | None], index: list[str]) -> BatchState:
+        """This state with further writes; `index` is empty, or was used with these writes."""
+        above = BatchState(self.value, self.keys, self.key_length_max, self.scan)
+        above.writes, above._index = writes, index
+        return above
+
+    def _written(self, prefix: str, after: str | None) -> Iterator[tuple[str, bytes | None]]:
+        return _writes_in_range(self.writes, self._index, prefix, after)
 
 
-class OperationState(MutableMapping[str, Any]):
+def _writes_in_range(
+    writes: dict[str, bytes | None], index: list[str], prefix: str, after: str | None
+) -> Iterator[tuple[str, bytes | None]]:
+    """The writes in a range, in order; `index` keeps their keys sorted from call to call."""
+    new = list(islice(reversed(writes), len(writes) - len(index)))
+    if len(new) > _INSERTS_MAX:
+        index += new
+        index.sort()
+    else:
+        for key in new:
+            insort(index, key)
+    return ((key, writes[key]) for key in _in_range(index, prefix, after))
+
+
+def _in_range(keys: list[str], prefix: str, after: str | None) -> Iterator[str]:
+    start, end = key_range(prefix, after)
+    stop = len(keys) if end is None else bisect_left(keys, end)
+    return map(keys.__getitem__, range(bisect_left(keys, start), stop))
+
+
+def _overlaid(
+    below: Iterable[tuple[str, bytes | None]], writes: Iterable[tuple[str, bytes | None]]
+) -> Items:
+    """Merge two sorted sequences; a write replaces or deletes the item with its key."""
+    last = None
+    for key, value in heapq.merge(writes, below, key=itemgetter(0)):
+        if key != last and value is not None:
+            yield key, value
+        last = key
+
+
+def _overlaid_keys(
+    below: Iterable[str], writes: Iterable[tuple[str, bytes | None]]
+) -> Iterator[str]:
+    return map(itemgetter(0), _overlaid(((key, b"") for key in below), writes))
+
+
+def decoded(items: Items) -> Iterator[tuple[str, Any]]:
+    return ((key, _decode(value)) for key, value in items)
+
+
+class QueryState(State):
+    """The state of a query or an audit; the arguments are those of `BatchState`."""
+
+    __slots__ = ("_stored",)
+
+    def __init__(
+        self,
+        read: Callable[[str], bytes | None],
+        keys: Callable[[], Iterable[str]],
+        scan: Scan | None = None,
+    ) -> None:
+        self._stored = BatchState(read, keys, ANY_LENGTH, scan)
+
+    def __getitem__(self, key: str) -> Any:
+        check_key(key)
+        value = self._stored.stored(key)
+        if value is None:
+            raise KeyError(key)
+        return _decode(value)
+
+    def __iter__(self) -> Iterator[str]:
+        return self._stored.keys()
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        _refuse_write(key)
+
+    def __delitem__(self, key: str) -> None:
+        _refuse_write(key)
+
+    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
+        return decoded(self._stored.scan(prefix, after, limit))
+
+
+def _refuse_write(key: object) -> NoReturn:
+    raise TypeError(
+        f"state[{key!r}]: a query only reads the state: write in prepare, commit, rollback or "
+        "perform"
+    )
+
+
+class OperationState(State):
     """The state as one operation sees it.
 
     `merge` adds its writes to the batch; without it they are lost. Keys are text. A value is copied
     when it is read and when it is assigned.
     """
 
-    __slots__ = ("_batch", "_stored", "_writes", "_written")
+    __slots__ = ("_batch", "_index", "_stored", "_writes", "_written")
 
-    def __init__(self, batch: BatchState) -> None:
+    def __init__(self, batch: Layer) -> None:
         self._batch, self._written, self._stored = batch, batch.writes, batch.stored
         self._writes: dict[str, bytes | None] = {}
+        self._index: list[str] | None = None
 
     def merge(self) -> None:
         """Add the writes to the batch: the operation has succeeded."""
@@ -132,17 +332,36 @@ class OperationState(MutableMapping[str, Any]):
     def __delitem__(self, key: str) -> None:
         if self._read(key) is None:
             raise KeyError(key)
-        self._writes[key] = None
+        self._writes[str.__str__(key)] = None
 
     def __iter__(self) -> Iterator[str]:
-        keys = self._batch.keys()
-        keys.update(key for key, value in self._writes.items() if value is not None)
-        return iter(
-            sorted(keys.difference(key for key, value in self._writes.items() if value is None))
-        )
+        return _overlaid_keys(self._batch.keys(), self._own_writes("", None, ALL_ROWS))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
+
+    def clear(self) -> None:
+        # The inherited method would skip all deleted keys again to find each next one
+        for key in self:
+            del self[key]
+
+    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
+        below = self._batch.scan(prefix, after, limit)
+        return decoded(_overlaid(below, self._own_writes(prefix, after, limit)))
+
+    def _own_writes(
+        self, prefix: str, after: str | None, limit: int
+    ) -> list[tuple[str, bytes | None]]:
+        """The writes that a scan may reach; copied, since the handler may write while it scans."""
+        if self._index is None:
+            self._index = []
+        found = []
+        for item in _writes_in_range(self._writes, self._index, prefix, after):
+            if not limit:
+                break
+            found.append(item)
+            limit -= item[1] is not None
+        return found
 
     def _read(self, key: Any) -> bytes | None:
         if type(key) is not str:

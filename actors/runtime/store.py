@@ -15,6 +15,7 @@ import msgspec
 
 from raytx.actors.runtime.cache import KeyGuesser, LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.state import Items, paged
 from raytx.orchestrator.storage.tables import ServiceChanges, ServiceTables, StoreFullError
 
 if TYPE_CHECKING:
@@ -176,6 +177,10 @@ class Store:
             # The next text after this key
             start = page[-1] + "\0"
 
+    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+        """See `state.Scan`; the cache is not used."""
+        return paged(self._read_page)(prefix, after, limit)
+
     def write(
         self,
         rows: Mapping[Key, Row],
@@ -266,6 +271,9 @@ class Store:
         if len(self._steps) >= READ_TRANSACTIONS_MAX:
             self._steps.clear()
         self._steps.update(steps)
+
+    def _read_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
+        return [(row[0], self._checked(*row)) for row in self.tables.scan(prefix, after, limit)]
 
     def _read_value(self, key: str) -> bytes | None:
         rows = self.tables.values((key,))

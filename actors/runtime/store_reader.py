@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.state import check_key
+from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import row_of, value_crc
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, StepState
+from raytx.orchestrator.storage.sql_tables import scan_state
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, StoreError
 from raytx.orchestrator.values.redaction import redact
 
@@ -28,9 +29,7 @@ _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowSt
 class Audit(Protocol):
     """The type of `Service.audit`."""
 
-    def __call__(
-        self, state: Mapping[str, Any], rows: Iterable[LedgerRow], /, *, purged: bool
-    ) -> ServiceAudit:
+    def __call__(self, state: State, rows: Iterable[LedgerRow], /, *, purged: bool) -> ServiceAudit:
         """Return totals and violations of one snapshot."""
 
 
@@ -84,7 +83,7 @@ class StoreReader:
             if row is not None:
                 yield row
 
-    def state(self) -> Mapping[str, Any]:
+    def state(self) -> State:
         """The service's state, read on demand, until the reader is closed."""
         return SnapshotState(self._sql)
 
@@ -145,24 +144,17 @@ class StoreReader:
             yield f"the state cannot be read to its end: {error}"
 
 
-class SnapshotState(Mapping[str, Any]):
+class SnapshotState(QueryState):
     """A snapshot of a service's state, read on demand; `items()` streams in key order."""
 
     def __init__(self, sql: Snapshot) -> None:
-        self._sql = sql
-
-    def __getitem__(self, key: str) -> Any:
-        check_key(key)
-        value = self._sql.value(f"SELECT value FROM {self._sql.prefix}state WHERE key = ?", (key,))
-        if value is None:
-            raise KeyError(key)
-        return decode_plain(value)
-
-    def __iter__(self) -> Iterator[str]:
-        return (
-            key
-            for (key,) in self._sql.stream(f"SELECT key FROM {self._sql.prefix}state ORDER BY key")
+        table = f"{sql.prefix}state"
+        super().__init__(
+            lambda key: sql.value(f"SELECT value FROM {table} WHERE key = ?", (key,)),
+            lambda: (key for (key,) in sql.stream(f"SELECT key FROM {table} ORDER BY key")),
+            paged(lambda *page: [row[:2] for row in scan_state(sql, *page)]),
         )
+        self._sql = sql
 
     def __len__(self) -> int:
         return int(self._sql.value(f"SELECT count(*) FROM {self._sql.prefix}state"))

@@ -5,8 +5,7 @@ from enum import StrEnum
 import pytest
 
 from raytx.actors.runtime.local import JournalReader
-from raytx.actors.runtime.query import QueryState
-from raytx.actors.runtime.state import BatchState, OperationState, encode_value
+from raytx.actors.runtime.state import BatchState, OperationState, QueryState, encode_value
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.testing import PlainState
