@@ -13,11 +13,12 @@ from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
 from raytx.orchestrator.storage.sqlite.migrations import check_readable
 from raytx.orchestrator.storage.sqlite.schema import (
     LOG_MIGRATIONS,
+    READABLE_LOG_SCHEMA,
     READABLE_SCHEMA,
     STORE_MIGRATIONS,
 )
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
-from raytx.orchestrator.storage.tables import LOG_KIND, Columns, Snapshot
+from raytx.orchestrator.storage.tables import ADDED_TABLES, LOG_KIND, Columns, Snapshot
 
 
 class SqliteSnapshot(SqliteSql, Snapshot):
@@ -35,10 +36,13 @@ class SqliteSnapshot(SqliteSql, Snapshot):
         self._path, self._files = path, files
         self._open()
 
+    def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        return super().rows(self._with_missing(query), values)
+
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
         try:
             # Not `yield from`: it would close the cursor, perhaps after its connection
-            for row in self.connection.execute(query, values):  # noqa: UP028
+            for row in self.connection.execute(self._with_missing(query), values):  # noqa: UP028
                 yield row
         except sqlite3.Error as error:
             raise store_error(error) from error
@@ -72,6 +76,9 @@ class SqliteSnapshot(SqliteSql, Snapshot):
 
     def _read_meta(self) -> None:
         self.meta = dict(self.rows("SELECT name, value FROM meta"))
+        tables = {name for (name,) in self.rows("SELECT name FROM sqlite_master")}
+        own = {"locks"} if "ledger" in tables else ADDED_TABLES.keys() - {"locks"}
+        self._note_missing(own - tables)
 
     def _check(self) -> None:
         """Refuse a database of another kind or schema."""
@@ -83,7 +90,7 @@ class SqliteLogSnapshot(SqliteSnapshot):
     def _check(self) -> None:
         if self.meta.get("kind") != LOG_KIND:
             raise self.damaged(f"it is not a transaction log but {self.meta.get('kind')!r}")
-        check_readable(self.connection, self._path, LOG_MIGRATIONS)
+        check_readable(self.connection, self._path, LOG_MIGRATIONS, oldest=READABLE_LOG_SCHEMA)
 
 
 class SqliteServiceSnapshot(SqliteSnapshot):
