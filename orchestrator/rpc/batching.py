@@ -95,9 +95,10 @@ class Channel(ABC, Generic[Op, Result]):
         """Return about how many bytes an operation adds to a call."""
 
     def finishes(self, _operation: Op, /) -> bool:
-        """Return whether an operation ends work that nobody waits for any more.
+        """Return whether an operation ends work instead of beginning some.
 
-        It may leave a little later with others, but goes first when not all fit into one call.
+        Unless it is urgent, it may leave a little later with others. It goes first when not all
+        fit into one call.
         """
         return False
 
@@ -148,8 +149,12 @@ class BatchingClient(Generic[Op, Result]):
         """The outstanding operations, in the order in which they were first sent."""
         return list(self._outstanding.values())
 
-    def send(self, operations: Iterable[Op]) -> None:
-        """Queue operations; they leave at once unless others are on their way."""
+    def send(self, operations: Iterable[Op], *, urgent: bool = False) -> None:
+        """Queue operations; they leave at once unless others are on their way.
+
+        Operations that finish work are deferred, unless they are `urgent`.
+        """
+        self._urgent |= urgent
         key_of, outstanding, unsent = self._channel.key, self._outstanding, self._unsent
         for operation in operations:
             key = key_of(operation)
