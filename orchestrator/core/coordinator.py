@@ -65,7 +65,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.transaction import OpenTransactions, Stage, Timers, Transaction
-from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS, TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # Bound once: see `two_phase_commit`
@@ -95,6 +95,7 @@ class Coordinator:
         external: Collection[tuple[str, str]] = (),
         quarantine_after: int = 5,
         flow_control: FlowControlPolicy = FLOW_CONTROL,
+        apply_wait_ms: int = APPLY_WAIT_MS,
     ) -> None:
         self.watermark_ms = 0
         self.clock_step_ms = 0
@@ -129,7 +130,9 @@ class Coordinator:
         self._timers = Timers()
         self._open = OpenTransactions()
         self._call = CoreCall()
-        self._protocol = TwoPhaseCommit(self._call, self._timers, self._open, flow_control)
+        self._protocol = TwoPhaseCommit(
+            self._call, self._timers, self._open, flow_control, apply_wait_ms
+        )
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
         self._recovery = Recovery(
             self._call,
@@ -563,6 +566,7 @@ class Coordinator:
                 [],
                 ErrorCode.CANCELLED,
                 "cancelled before it was submitted",
+                applied=True,
             ),
         )
 

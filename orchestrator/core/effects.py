@@ -28,6 +28,7 @@ class Effects:
     Attributes:
         records: to append in this order; each result goes to `Coordinator.appended`.
         commands: by service; they may be lost, duplicated and reordered.
+        urgent: services whose commits and rollbacks must not be deferred.
         outcomes: already durable.
         fenced: partitions whose epoch was refused as stale: ask the log who owns them.
         withdrawn: (service, transaction, step) of commands to drop if they have not left yet.
@@ -35,6 +36,7 @@ class Effects:
 
     records: list[Record] = field(default_factory=list)
     commands: defaultdict[str, list[Command]] = field(default_factory=lambda: defaultdict(list))
+    urgent: set[str] = field(default_factory=set)
     outcomes: list[tuple[ReplyTo, OutcomeMessage]] = field(default_factory=list)
     lookups: list[Lookup] = field(default_factory=list)
     log_events: list[LogEvent] = field(default_factory=list)
@@ -49,6 +51,7 @@ class Effects:
         self.log_events += other.log_events
         self.withdrawn += other.withdrawn
         self.fenced |= other.fenced
+        self.urgent |= other.urgent
         for service, commands in other.commands.items():
             self.commands[service] += commands
 

@@ -302,6 +302,7 @@ class Recovery:
         txn.deadline_ms = now_ms + min(max(left_ms, 0), begun.duration_ms)
         if saga is None:
             txn.resolved_steps = frozenset(resolved.step for resolved in stored.resolved)
+            txn.unsettled = sum(resolved.awaited for resolved in stored.resolved)
         for resolved in stored.resolved:
             if resolved.step in txn.steps:
                 txn.resolve(txn.steps[resolved.step])
@@ -401,7 +402,8 @@ class Recovery:
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
-        txn = Transaction(stored.begun, None, 0, decided=decided, stage=Stage.RESUMED)
+        txn = Transaction(stored.begun, None, 0, decided=decided, stage=Stage.RESUMED, ended=True)
+        txn.unsettled = sum(resolved.awaited for resolved in stored.resolved)
         for subscriber in subscribers:
             self._call.answer(subscriber.caller, outcome_of(txn, subscriber.caller.number))
 

@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.flow_control import FlowControlPolicy
 from raytx.orchestrator.core.saga import decode_plain, describe
+from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 PROTOCOL_VERSION = 1
@@ -94,6 +95,15 @@ class Settings(_Strict):
         default=5_000,
         ge=100,
         description="how long a service waits before it asks for a prepared step's decision",
+    )
+    apply_wait_ms: int = Field(
+        default=APPLY_WAIT_MS,
+        ge=0,
+        le=600_000,
+        description=(
+            "how long an outcome waits until the services have applied it; 0 reports it as soon "
+            "as it is decided"
+        ),
     )
     retention_ms: int = Field(
         default=7 * 24 * 3_600_000,

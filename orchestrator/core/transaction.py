@@ -148,6 +148,10 @@ class Transaction(msgspec.Struct, eq=False):
     performs_waiting: int = 0
     # Steps that have not been acknowledged
     unfinished: int = 0
+    # Steps whose commit or rollback has not been acknowledged
+    unapplied: int = 0
+    # Until then, the outcome waits for those steps; on the shard's clock
+    apply_until_ms: int = 0
     # Steps that an operator resolved and whose ledgers do not agree yet
     unsettled: int = 0
     # Their names, where the saga is not deployed and `steps` is empty
@@ -163,7 +167,7 @@ class Transaction(msgspec.Struct, eq=False):
             self.may_be_parked = True
             return
         self.steps = {step.name: StepProgress(step) for step in saga.steps}
-        self.votes_missing = len(saga.prepares)
+        self.votes_missing = self.unapplied = len(saga.prepares)
         self.performs_waiting = len(saga.performs)
         self.unfinished = len(saga.steps)
 
@@ -243,6 +247,18 @@ class Transaction(msgspec.Struct, eq=False):
             p.waits or p.parked or p.phase not in (Phase.SENT, Phase.FINISHING)
             for p in self.steps.values()
         )
+
+    @property
+    def has_parked_finish(self) -> bool:
+        """Whether a commit or rollback is parked."""
+        return any(p.parked and not p.step.after_commit for p in self.steps.values())
+
+    @property
+    def is_applied(self) -> bool:
+        """Whether every ledger has the commit or rollback of a decided transaction."""
+        if self.ended:
+            return not self.unsettled
+        return not self.unapplied and self.saga is not None
 
     @property
     def results_known(self) -> bool:
@@ -452,17 +468,19 @@ def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
             decided.service,
             decided.step,
             decided.attempts,
+            applied=txn.is_applied,
         )
     results = [
         StepResult(name, p.result)
         for name, p in txn.steps.items()
         if p.result and not p.step.after_commit
     ]
-    if txn.recovered and (
+    incomplete = txn.recovered and (
         txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
-    ):
-        return OutcomeMessage(number, txn.id, _COMMITTED, results, incomplete=True)
-    return OutcomeMessage(number, txn.id, _COMMITTED, results)
+    )
+    return OutcomeMessage(
+        number, txn.id, _COMMITTED, results, incomplete=incomplete, applied=txn.is_applied
+    )
 
 
 def build_request(txn: Transaction, step: Step, new_context: ContextMaker = fresh_context) -> bytes:

@@ -41,6 +41,8 @@ from raytx.orchestrator.limits import clipped
 NO_TRANSACTION = ""
 # How often a message to a paused service is looked at again
 PAUSED_CHECK_MS = 1_000
+# How long an outcome waits for its commits or rollbacks by default
+APPLY_WAIT_MS = 1_000
 
 # Members of enums that are needed for every message, bound once: looking one up costs as much as
 # calling a function. Other modules of the core do the same.
@@ -75,8 +77,10 @@ class TwoPhaseCommit:
         timers: Timers,
         open_transactions: OpenTransactions,
         policy: FlowControlPolicy,
+        apply_wait_ms: int,
     ) -> None:
         self._call = call
+        self._apply_wait_ms = apply_wait_ms
         self.flow_control = FlowControl(policy, call.log)
         self.counts = Counts()
         # Services that get no prepare and no perform, since an operator paused them
@@ -168,7 +172,7 @@ class TwoPhaseCommit:
         self._log(txn, "parked", "ERROR", code=ErrorCode.FAILOVER, message=message)
 
     def on_decided(self, txn: Transaction, decided: Decided) -> None:
-        """The log has stored this decision: report the outcome and finish every step."""
+        """The log has stored this decision: finish every step, and report the outcome."""
         if txn.decided is not None:
             if txn.decided.decision is not decided.decision:
                 raise InvariantViolation(f"{txn!r}: the log answered two decisions")
@@ -181,6 +185,8 @@ class TwoPhaseCommit:
         txn.deciding = None
         txn.decided = decided
         txn.move(durable_event(decided.decision))
+        if not txn.may_be_parked or not txn.has_parked_finish:
+            txn.apply_until_ms = self._call.now_ms + self._apply_wait_ms
         if decided.decision is Decision.ABORT:
             # Steps that are performed after a commit have nothing to do
             txn.unfinished -= txn.performs_waiting
@@ -199,8 +205,7 @@ class TwoPhaseCommit:
         self.finish(txn)
 
     def finish(self, txn: Transaction) -> None:
-        """Report the outcome and send commits, rollbacks and performs, as far as possible now."""
-        self.report_outcome(txn)
+        """Send commits, rollbacks and performs and report the outcome, as far as possible now."""
         commit = txn.state is _COMMITTING
         for progress in txn.steps.values():
             if progress.phase >= _FINISHING or progress.step.after_commit:
@@ -213,17 +218,26 @@ class TwoPhaseCommit:
                 # Its prepare was never sent: there is nothing to undo
                 progress.phase = Phase.DONE
                 txn.unfinished -= 1
+                txn.unapplied -= 1
+        self.report_outcome(txn)
         if commit:
             self.perform_ready(txn)
         self.end_if_done(txn)
 
     def report_outcome(self, txn: Transaction) -> None:
-        """Answer all callers, if the decision is durable and the results of a commit are known."""
+        """Answer all callers, if the decision is durable and the results of a commit are known.
+
+        The answer also waits until the services have applied the decision, so that a caller reads
+        its own writes. That wait ends after `apply_wait_ms`, or when a step is parked.
+        """
         if (
             not txn.callers
             or txn.decided is None
             or (txn.state is _COMMITTING and not txn.results_known)
         ):
+            return
+        if self._call.now_ms < txn.apply_until_ms and not txn.is_applied:
+            self.arm(txn, txn.apply_until_ms)
             return
         for caller in txn.callers:
             self._call.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
@@ -288,7 +302,7 @@ class TwoPhaseCommit:
         self._open.forget(txn)
 
     def on_due(self, txn: Transaction) -> None:
-        """A timer of the transaction is due: its deadline, or attempts to retry."""
+        """A timer of the transaction is due: its deadline, attempts to retry, or its outcome."""
         if (
             txn.state is State.PREPARING
             and txn.deciding is None
@@ -302,6 +316,7 @@ class TwoPhaseCommit:
         if txn.waits:
             self._review_waits(txn)
         self._rearm(txn)
+        self.report_outcome(txn)
 
     def retry_step(
         self, txn: Transaction, progress: StepProgress, *, by_operator: bool = False
@@ -456,9 +471,12 @@ class TwoPhaseCommit:
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
             self._call.append(Parked(txn.id, progress.step.name, "", "", self._call.wall_ms))
+        if not progress.step.after_commit:
+            txn.unapplied -= 1
+        if txn.callers and (txn.recovered or not txn.unapplied):
+            self.report_outcome(txn)
         if txn.state is _COMMITTING:
-            if txn.callers or txn.performs_waiting:
-                self.report_outcome(txn)
+            if txn.performs_waiting:
                 self.perform_ready(txn, progress.step)
         elif txn.saga is not None and txn.saga.rollback_order is RollbackOrder.REVERSED:
             self._rollback_before(txn, progress.step)
@@ -525,9 +543,10 @@ class TwoPhaseCommit:
             code=str(code),
             message=message,
         )
-        if txn.state is State.COMMITTING:
-            self.report_outcome(txn)
-        elif (
+        if not progress.step.after_commit:
+            txn.apply_until_ms = 0
+        self.report_outcome(txn)
+        if (
             txn.state is State.ABORTING
             and txn.saga is not None
             and txn.saga.rollback_order is RollbackOrder.REVERSED
@@ -647,6 +666,8 @@ class TwoPhaseCommit:
         progress.phase, progress.kind, progress.request = _FINISHING, kind, request
         progress.attempt = progress.answered_attempt = 0
         progress.outside_calls = progress.earlier_tries = progress.polls = 0
+        if txn.callers and self._apply_wait_ms and not progress.step.after_commit:
+            self._call.effects.urgent.add(progress.step.service)
         if not self.flow_control.open_breakers or not self._blocked_by_breaker(txn, progress):
             self._send(txn, progress)
 

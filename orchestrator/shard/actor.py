@@ -220,6 +220,7 @@ class Shard(Actor):
             },
             quarantine_after=self._settings.quarantine_after,
             flow_control=self._settings.flow_control(),
+            apply_wait_ms=self._settings.apply_wait_ms,
         )
         for service in app.services:
             port = self._make_port(service_actor(service.name), "exchange")
@@ -302,7 +303,7 @@ class Shard(Actor):
         if effects.records:
             self._appender.add(effects.records)
         for service, commands in effects.commands.items():
-            self._services[service].send(commands)
+            self._services[service].send(commands, urgent=service in effects.urgent)
         if effects.outcomes:
             self._send_outcomes(effects.outcomes)
         if effects.lookups:
@@ -546,7 +547,7 @@ class ServiceChannel(Channel[Command, Reply]):
         return len(operation.request)
 
     def finishes(self, operation: Command, /) -> bool:
-        # After the decision nobody waits: the client has the outcome already
+        # The core names the services at which somebody waits for one: see `Effects.urgent`
         return operation.kind is not _PREPARE
 
     def lost(self, error: IndefiniteError) -> None:

@@ -145,6 +145,17 @@ class CoreBench:
                 effects.include(one)
         return self.stored(effects)
 
+    def acknowledged(self, effects: Effects) -> Effects:
+        """The participants acknowledge the commands of these effects."""
+        found = Effects()
+        for command in commands(effects):
+            found.include(self.reply(command, Status.ACK))
+        return found
+
+    def applied(self, deciding: Effects) -> Effects:
+        """The log stores a decision, and the participants acknowledge it."""
+        return self.acknowledged(self.stored(deciding))
+
     def tick(self, later_ms: int) -> Effects:
         self.now_ms += later_ms
         return self.core.tick(self.now_ms)

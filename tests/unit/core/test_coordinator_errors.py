@@ -182,7 +182,7 @@ def test_a_cancel_by_key_applies_to_the_transaction_that_the_log_has() -> None:
         [(record, AppendResult(AppendStatus.BOUND, None, stored_transaction(1)))], NOW_MS
     )
     assert codes(effects) == [("Decided", "E_CANCELLED")]
-    assert answers(bench.stored(effects)) == [(1, "ABORTED", "E_CANCELLED")]
+    assert answers(bench.applied(effects)) == [(1, "ABORTED", "E_CANCELLED")]
 
 
 def test_a_cancel_by_key_that_cannot_be_stored() -> None:
@@ -207,7 +207,7 @@ def test_a_cancel_before_begun_is_durable_gets_the_outcome() -> None:
     begun = bench.submit()
     bench.core.lookup(SECOND, "k", "", NOW_MS)
     (prepare,) = commands(bench.stored(begun))
-    assert answers(bench.stored(bench.reply(prepare, Status.YES))) == [
+    assert answers(bench.applied(bench.reply(prepare, Status.YES))) == [
         (1, "COMMITTED", ""),
         (2, "COMMITTED", ""),
     ]

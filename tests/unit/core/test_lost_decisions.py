@@ -80,7 +80,7 @@ def test_an_operator_lets_it_commit_after_its_deadline() -> None:
     assert (codes(resumed), answers(resumed)) == ([UNPARKED], [(2, "ACTED", "")])
     assert codes(bench.tick(1)) == []
     committed = bench.stored(vote(bench, vote(bench, resumed)))
-    assert answers(committed) == [(1, "COMMITTED", "")]
+    assert answers(bench.acknowledged(committed)) == [(1, "COMMITTED", "")]
     assert sent(committed) == [("a", "COMMIT", 1), ("b", "COMMIT", 1)]
 
 
@@ -92,7 +92,7 @@ def test_an_operator_cancels_it(was_retried: bool) -> None:
     cancelled = act(bench, ActKind.CANCEL)
     assert codes(cancelled) == [*[UNPARKED] * (not was_retried), ("Decided", "E_CANCELLED")]
     aborted = bench.stored(cancelled)
-    assert answers(aborted) == [(2, "ABORTED", "E_CANCELLED")]
+    assert answers(bench.acknowledged(aborted)) == [(2, "ABORTED", "E_CANCELLED")]
     assert sorted(sent(aborted)) == [("a", "ROLLBACK", 1), ("b", "ROLLBACK", 1)]
 
 

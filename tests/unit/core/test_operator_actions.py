@@ -100,7 +100,7 @@ def test_a_cancel_gets_the_decision_that_the_log_stored() -> None:
     (prepare,) = commands(bench.begun())
     proposed = bench.stored(act(bench, ActKind.CANCEL, prepare.transaction))
     assert codes(proposed) == [("Decided", ErrorCode.CANCELLED)]
-    assert (9, "ABORTED", "E_CANCELLED") in answers(bench.stored(proposed))
+    assert (9, "ABORTED", "E_CANCELLED") in answers(bench.applied(proposed))
 
 
 def test_the_cancel_of_a_decided_transaction_leaves_no_record() -> None:

@@ -71,7 +71,7 @@ def test_a_caller_with_another_input_is_refused() -> None:
 
 
 def test_a_transaction_that_is_open_in_the_log_is_resumed_when_a_caller_asks() -> None:
-    bench = CoreBench()
+    bench = CoreBench(apply_wait_ms=0)
     effects = asked(bench, stored_transaction(1))
     assert sent(effects) == [("a", "PREPARE", 1)]
     assert answers(bench.stored(bench.reply(commands(effects)[0], Status.YES))) == [

@@ -56,7 +56,8 @@ class Shard:
     """One shard and the bank; the test gives the bank's answers."""
 
     def __init__(self) -> None:
-        self.core = Coordinator({(one.name, 1): one for one in SAGAS}, open_max=OPEN_MAX)
+        sagas = {(one.name, 1): one for one in SAGAS}
+        self.core = Coordinator(sagas, open_max=OPEN_MAX, apply_wait_ms=0)
         self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
         self.now_ms = self.number = 0
         self.sent: list[tuple[int, Command]] = []

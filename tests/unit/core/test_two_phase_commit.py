@@ -49,7 +49,7 @@ def test_a_cancel_before_begun_is_durable_aborts_with_nothing_sent() -> None:
 
 
 def test_a_cancel_changes_nothing_while_a_decision_is_on_its_way() -> None:
-    bench = CoreBench()
+    bench = CoreBench(apply_wait_ms=0)
     (prepare,) = commands(bench.begun())
     deciding = bench.reply(prepare, Status.YES)
     assert not bench.core.cancel(CALLER._replace(number=2), "k", "", NOW_MS).records
@@ -57,10 +57,8 @@ def test_a_cancel_changes_nothing_while_a_decision_is_on_its_way() -> None:
     commit = bench.stored(deciding)
     assert sent(commit) == [("a", "COMMIT", 1)]
     assert answers(commit) == [(1, "COMMITTED", ""), (2, "COMMITTED", "")]
-    assert (
-        bench.core.cancel(CALLER._replace(number=3), "k", "", NOW_MS).outcomes[0][1].status.name
-        == "COMMITTED"
-    )
+    late = bench.core.cancel(CALLER._replace(number=3), "k", "", bench.now_ms)
+    assert answers(late) == [(3, "COMMITTED", "")]
 
 
 def test_a_stored_decision_counts_once_and_another_one_is_an_error() -> None:
@@ -84,7 +82,7 @@ def test_the_stored_decision_wins_over_the_proposed_one() -> None:
     stored = Decided(decided.transaction, Decision.ABORT, 5, "E_TIMEOUT", "", "A", "a", 3)
     effects = bench.core.appended([(decided, AppendResult(AppendStatus.STORED, stored))], NOW_MS)
     assert sent(effects) == [("a", "ROLLBACK", 1)]
-    (outcome,) = outcomes(effects)
+    (outcome,) = outcomes(bench.acknowledged(effects))
     assert (outcome.status.name, outcome.code, outcome.service, outcome.step, outcome.attempts) == (
         "ABORTED",
         "E_TIMEOUT",
