@@ -2,9 +2,11 @@
 
 from typing import TYPE_CHECKING
 
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.core.saga import Context, RollbackOrder, Saga, Step
 from raytx.orchestrator.core.settings import FaultSettings, Settings
+from raytx.orchestrator.core.tx import Abort, Event, StepFailed, Tx, WaitTimeout
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -23,12 +25,15 @@ if TYPE_CHECKING:
     from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind, QueryHandle
 
 __all__ = [
+    "Abort",
     "App",
     "Client",
     "Context",
     "DefiniteError",
     "ErrorCode",
+    "Event",
     "FaultSettings",
+    "Flow",
     "Handle",
     "IndefiniteError",
     "InvariantViolation",
@@ -46,6 +51,9 @@ __all__ = [
     "ServiceAudit",
     "Settings",
     "Step",
+    "StepFailed",
+    "Tx",
+    "WaitTimeout",
     "connect",
 ]
 

@@ -3,11 +3,14 @@
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator import (
+    Abort,
     App,
     Context,
     DefiniteError,
     ErrorCode,
+    Event,
     FaultSettings,
+    Flow,
     IndefiniteError,
     InvariantViolation,
     LedgerRow,
@@ -21,24 +24,30 @@ from raytx.orchestrator import (
     ServiceAudit,
     Settings,
     Step,
+    StepFailed,
+    Tx,
+    WaitTimeout,
 )
 
 if TYPE_CHECKING:
     from raytx.actors.http_service import HttpService
-    from raytx.actors.service import Call, NotYet, Refused, Service, State
+    from raytx.actors.service import Call, NotYet, Refused, SerializableService, Service, State
     from raytx.actors.sql_service import SqlService
     from raytx.orchestrator import Client, Handle, Outcome, OutcomeKind, QueryHandle, connect
     from raytx.orchestrator.admin.operator import Operator
     from raytx.orchestrator.transaction_log.queries import TransactionQuery
 
 __all__ = [
+    "Abort",
     "App",
     "Call",
     "Client",
     "Context",
     "DefiniteError",
     "ErrorCode",
+    "Event",
     "FaultSettings",
+    "Flow",
     "Handle",
     "HttpService",
     "IndefiniteError",
@@ -57,13 +66,17 @@ __all__ = [
     "RetryPolicy",
     "RollbackOrder",
     "Saga",
+    "SerializableService",
     "Service",
     "ServiceAudit",
     "Settings",
     "SqlService",
     "State",
     "Step",
+    "StepFailed",
     "TransactionQuery",
+    "Tx",
+    "WaitTimeout",
     "connect",
 ]
 
@@ -73,7 +86,10 @@ _LATER = {
         ("Client", "Handle", "Outcome", "OutcomeKind", "QueryHandle", "connect"),
         "raytx.orchestrator",
     ),
-    **dict.fromkeys(("Call", "NotYet", "Refused", "Service", "State"), "raytx.actors.service"),
+    **dict.fromkeys(
+        ("Call", "NotYet", "Refused", "SerializableService", "Service", "State"),
+        "raytx.actors.service",
+    ),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
     "Operator": "raytx.orchestrator.admin.operator",

@@ -22,6 +22,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
+from raytx.orchestrator.core.tx import NoResult
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
@@ -55,7 +56,7 @@ _SIMILARITY_MIN = 0.8
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Refused(NoResult):
     """A refusal for a business reason; a handler returns it instead of a result.
 
     A prepare that refuses aborts the transaction; a perform that refuses parks its step.
@@ -81,7 +82,7 @@ class Refused:
 
 
 @dataclass(frozen=True, slots=True)
-class NotYet:
+class NotYet(NoResult):
     """A handler's reply that it cannot decide yet: nothing is written, and it is called again.
 
     Args:

@@ -61,7 +61,7 @@ __all__ = [
 DEADLINE_MS_DEFAULT = 30_000
 DEADLINE_MS_MAX = 24 * 3_600_000
 INPUT_BYTES_MAX = 4 * 1024 * 1024
-_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
+NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 
 
 class RollbackOrder(Enum):
@@ -129,7 +129,7 @@ class Step:
     finish_retry: RetryPolicy = FINISH_RETRY
 
     def __post_init__(self) -> None:
-        if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
+        if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
             raise _definition(
                 f"step {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"
@@ -224,7 +224,7 @@ class Saga:
     outline: str = field(init=False)
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.name):
+        if not NAME.fullmatch(self.name):
             raise _definition(
                 f"saga {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"

@@ -30,6 +30,7 @@ PURE_LIBRARIES = frozenset(
         "bisect",
         "collections",
         "dataclasses",
+        "datetime",
         "enum",
         "functools",
         "hashlib",
@@ -42,12 +43,15 @@ PURE_LIBRARIES = frozenset(
         "pydantic",
         "re",
         "struct",
+        "types",
         "typing",
+        "typing_extensions",
         "zlib",
     }
 )
 PURE_OWN = frozenset(
-    f"orchestrator.{name}" for name in ("core", "errors", "limits", "user_code", "values")
+    f"orchestrator.{name}"
+    for name in ("core", "coroutines", "errors", "limits", "user_code", "values")
 )
 # From the ground up: a folder or file imports only what stands above it here, or lies in it.
 LAYERS = (
@@ -56,6 +60,7 @@ LAYERS = (
     "orchestrator.values",
     "orchestrator.import_path",
     "orchestrator.user_code",
+    "orchestrator.coroutines",
     "orchestrator.core",
     "orchestrator.telemetry",
     "orchestrator.storage",
@@ -90,6 +95,8 @@ LAYERS = (
     "loadgen",
     "benchmarks",
 )
+# Their coroutines are those of a flow, which no event loop runs
+DRIVEN_BY_HAND = {PurePosixPath(f"orchestrator/core/{name}.py") for name in ("tx", "flow_run")}
 RAY_EDGE = PurePosixPath("orchestrator/deploy/deployment.py")
 # They compare raytx with actors without it
 RIVALS = "benchmarks"
@@ -178,7 +185,9 @@ def impurities(source: Source) -> list[str]:
                 found.append(f"{path}:{node.lineno} calls {called.id}()")
             if isinstance(called, ast.Attribute) and called.attr in CLOCK_METHODS and not node.args:
                 found.append(f"{path}:{node.lineno} reads the clock")
-        elif isinstance(node, (ast.AsyncFunctionDef, ast.Await, ast.Global)):
+        elif isinstance(node, ast.Global) or (
+            isinstance(node, (ast.AsyncFunctionDef, ast.Await)) and path not in DRIVEN_BY_HAND
+        ):
             found.append(f"{path}:{node.lineno} is no plain function of its arguments")
     return found
 

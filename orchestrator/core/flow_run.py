@@ -1,0 +1,375 @@
+"""Drives a flow's function: replays its logged stages, then says what the shard must do next.
+
+A stage is the steps that the function awaits together, or one wait. Compensating steps are logged
+before they are sent, and their answers with the next record. Locking steps are never logged as a
+stage: they have no effect before the decision, and run again in every execution.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from typing import Any, NamedTuple
+
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.ids import fingerprint_of
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.core.records import (
+    Begun,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    Staged,
+    StepAnswer,
+)
+from raytx.orchestrator.core.retry import FINISH_RETRY
+from raytx.orchestrator.core.saga import RollbackOrder, Step
+from raytx.orchestrator.core.tx import Abort, Ask, Asked, FlowError, FlowStep, Tx, WaitFor
+from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, NoEventLoop
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_STAGES_MAX, clipped
+from raytx.orchestrator.user_code import (
+    ContextMaker,
+    describe_failure,
+    fresh_context,
+    location_of,
+    traceback_end,
+)
+
+
+class Send(NamedTuple):
+    """Send these prepares, all locking or all compensating, once the record is durable."""
+
+    steps: list[FlowStep]
+    # None for locking steps, and for a stage that is in the log already
+    record: Staged | None
+
+
+class Sleep(NamedTuple):
+    """Append the record of a wait, and forget the flow."""
+
+    record: Staged
+
+
+class Commit(NamedTuple):
+    """The function has returned."""
+
+    commits: list[str]
+    end: FlowEnd
+
+
+class Fail(NamedTuple):
+    """The function has aborted or, with `is_fault`, has a bug."""
+
+    code: str
+    message: str
+    service: str = ""
+    step: str = ""
+    is_fault: bool = False
+    traceback: str = ""
+
+
+Next = Send | Sleep | Commit | Fail
+
+
+class FlowRun:
+    """One transaction of a flow in a shard's memory.
+
+    After anything but `Send`, the function is closed, and only `end_of_abort` may be called.
+
+    Attributes:
+        stages: those from the log, and those that it has proposed since.
+        has_slept: whether the flow has woken from a wait.
+    """
+
+    def __init__(
+        self,
+        flow: Flow,
+        begun: Begun,
+        data: Any,
+        records: FlowRecords,
+        new_context: ContextMaker = fresh_context,
+    ) -> None:
+        self.stages = list(records.stages)
+        self.has_slept = bool(records.wakes)
+        self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
+        self._wakes = {woken.stage: woken for woken in records.wakes}
+        self._events = {(one.event, one.item): one.body for one in records.events}
+        # By the number of the stage that they answer
+        self._answers = {stage.number - 1: stage.answers for stage in self.stages[1:]}
+        self._function: Coroutine[Any, Any, Any] | None = None
+        self._locking: list[FlowStep] = []
+
+    def start(self, wall_ms: int) -> Next:
+        """Run the function from its first line, through the logged stages."""
+        self._asked = Asked(self._flow.targets, self._flow.by_event)
+        self._asked.now_ms = self._begun.began_ms
+        self._loop, self._context = NoEventLoop(self._asked.refuse), self._new_context()
+        self._function = self._call()
+        # The number of the next stage, and the bytes of all results and events so far
+        self._position = self._size = 0
+        self._locking = []
+        self._locks_ended = False
+        self._sent: list[FlowStep] = []
+        # The compensating steps of a stage with both kinds, while its locking steps run
+        self._held_back: list[FlowStep] = []
+        return self._advance(wall_ms)
+
+    def restart(self, wall_ms: int) -> Next:
+        """Begin a new execution; the answers to compensating steps are replayed from memory."""
+        self.close()
+        # The function may have modified its input
+        self._input = None
+        return self.start(wall_ms)
+
+    def answer(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
+        """Resume the function with the answers to the last `Send`, in the order of its steps."""
+        sent, held_back, self._held_back = self._sent, self._held_back, []
+        following: Next | None = self._take(sent, answers)
+        if following is None and not sent[0].locking:
+            self._answers[self._position - 1] = list(answers)
+        if following is None and held_back:
+            following = self._stage(held_back, wall_ms)
+        return self._advance(wall_ms, following)
+
+    def end_of_abort(self) -> FlowEnd:
+        """The part of the flow that an ABORT stores."""
+        answers = self._answers.get(len(self.stages) - 1, [])
+        return FlowEnd(
+            [*answers, *(step.answer for step in self._locking if step.answer)],
+            [_logged(step) for step in self._locking],
+        )
+
+    def close(self) -> None:
+        """Close the function. Its `finally` clauses run, but cannot use `tx`."""
+        function, self._function = self._function, None
+        if function is None:
+            return
+        self._asked.closed = True
+        # Python would warn about those that were never awaited
+        for coroutine in (function, *(one.coroutine for one in self._asked.awaitables)):
+            if getattr(coroutine, "cr_frame", None) is None:
+                continue
+            try:
+                self._loop.run(self._context, coroutine.close)
+            except BaseException:  # noqa: BLE001, S112 - the flow's fate is already known
+                continue
+
+    async def _call(self) -> Any:
+        if self._input is None:
+            self._input = self._flow.decode_input(self._begun.input)
+        return await self._flow.run(Tx(self._begun.transaction, self._asked), self._input)
+
+    def _advance(self, wall_ms: int, following: Next | None = None) -> Next:
+        while following is None:
+            following = self._resume(wall_ms)
+        if not isinstance(following, Send):
+            self.close()
+        return following
+
+    def _resume(self, wall_ms: int) -> Next | None:
+        """Run the function up to its next await; None if the log has the answer to that."""
+        function, asked = self._function, self._asked
+        assert function is not None
+        try:
+            ask = self._loop.run(self._context, function.send, None)
+            if not isinstance(ask, Ask):
+                # Raised inside the function, so that the traceback has its line
+                asked.fatal = asked.fatal or FlowError(ASYNCIO_IN_A_FLOW)
+                self._loop.run(self._context, function.throw, asked.fatal)
+        except StopIteration as stop:
+            return self._failure(asked.fatal) if asked.fatal else self._commit(stop.value)
+        except BaseException as error:  # noqa: BLE001 - not even CancelledError may end the shard
+            return self._failure(asked.fatal or error)
+        if asked.fatal:
+            return self._failure(asked.fatal)
+        if ask.wait is not None:
+            return self._wait(ask.wait, wall_ms)
+        locking = [step for step in ask.steps if step.locking]
+        if not locking:
+            return self._stage(ask.steps, wall_ms)
+        self._held_back = [step for step in ask.steps if not step.locking]
+        return self._lock(locking)
+
+    def _lock(self, steps: list[FlowStep]) -> Next:
+        if self._locks_ended:
+            return _fault(
+                "a flow's steps at serializable services must be consecutive: move the other "
+                "steps before or after them",
+                steps[0].site,
+            )
+        if any(stage.wait for stage in self.stages[self._position :]):
+            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+        self._locking += steps
+        self._sent = steps
+        return Send(steps, None)
+
+    def _stage(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
+        logged = [_logged(step) for step in steps]
+        number, site = self._position, steps[0].site
+        self._locks_ended = bool(self._locking)
+        self._sent = steps
+        if number == len(self.stages):
+            record = self._new_stage(logged, None, wall_ms, site)
+            return record if isinstance(record, Fail) else Send(steps, record)
+        stored = self.stages[number].steps
+        if [*map(_identity, logged)] != [*map(_identity, stored)]:
+            return self._steps_mismatch(steps, logged, stored)
+        self._position += 1
+        if number not in self._answers:
+            return Send(steps, None)
+        return self._take(steps, self._answers[number])
+
+    def _wait(self, wait: WaitFor, wall_ms: int) -> Next | None:
+        if self._locking:
+            return _fault(
+                "a flow cannot wait after a step at a serializable service, because it would keep "
+                "the locks: wait first",
+                wait.site,
+            )
+        number = self._position
+        if number == len(self.stages):
+            until_ms = wall_ms + wait.timeout_ms if wait.event else wait.until_ms
+            asked = FlowWait(wait.event, wait.item, wall_ms, until_ms)
+            record = self._new_stage([], asked, wall_ms, wait.site)
+            return record if isinstance(record, Fail) else Sleep(record)
+        stored = self.stages[number].wait
+        if stored is None or (stored.event, stored.item) != (wait.event, wait.item):
+            return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
+        woken = self._wakes.get(number)
+        if woken is None:
+            return Sleep(self.stages[number])
+        self._position += 1
+        self._asked.now_ms = woken.at_ms
+        wait.body = self._events[wait.event, wait.item] if woken.by_event else None
+        self._size += len(wait.body or b"")
+        return None
+
+    def _new_stage(
+        self, steps: list[LoggedStep], wait: FlowWait | None, wall_ms: int, site: CallSite
+    ) -> Staged | Fail:
+        number = self._position
+        if number >= FLOW_STAGES_MAX:
+            return _fault(
+                f"a flow has at most {FLOW_STAGES_MAX} stages: run steps together with tx.gather",
+                site,
+            )
+        is_first = number == 0
+        record = Staged(
+            self._begun.transaction,
+            number,
+            wall_ms,
+            self._answers.get(number - 1, []),
+            steps,
+            wait,
+            is_first and self._flow.rollback_order is RollbackOrder.REVERSED,
+            [_after_abort(step) for step in self._flow.steps] if is_first else [],
+        )
+        self.stages.append(record)
+        self._position += 1
+        return record
+
+    def _take(self, steps: list[FlowStep], answers: Sequence[StepAnswer]) -> Fail | None:
+        """Give the steps their answers. The function never sees the failure of a locking step."""
+        self._size += sum(len(answer.result) for answer in answers)
+        if self._size > FLOW_BYTES_MAX:
+            return Fail(
+                ErrorCode.TOO_LARGE,
+                f"the flow's results and events have {self._size} bytes, at most {FLOW_BYTES_MAX}",
+                steps[0].service,
+                steps[0].name,
+            )
+        for step, answer in zip(steps, answers, strict=True):
+            step.answer = answer
+        for step, answer in zip(steps, answers, strict=True):
+            if answer.code and step.locking:
+                return Fail(answer.code, answer.message, step.service, step.name)
+        return None
+
+    def _commit(self, value: Any) -> Commit | Fail:
+        asked = self._asked
+        if site := asked.never_awaited():
+            return _fault("this call was never awaited: write await before it", site)
+        if self._position < len(self.stages):
+            return self._mismatch("returned", None)
+        try:
+            payload = self._context.run(self._flow.encode_value, value)
+            if self._size + len(payload) > FLOW_BYTES_MAX:
+                raise ValueError(f"it has {len(payload)} bytes")  # noqa: TRY301
+        except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
+            message = f"the flow's return value is unusable: {describe_failure(error)}"
+            return Fail(ErrorCode.FLOW_FAILED, message + location_of(self._flow.run), is_fault=True)
+        commits = [
+            step.name
+            for step in asked.steps
+            if step.answer and not step.answer.code and not step.abandoned
+        ]
+        performs = [_performed(step) for step in asked.performs if not step.abandoned]
+        end = self.end_of_abort()
+        return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload))
+
+    def _failure(self, error: BaseException) -> Fail:
+        if not isinstance(error, Abort):
+            message = clipped(f"the flow raised {describe_failure(error)}")
+            return Fail(ErrorCode.FLOW_FAILED, message, "", "", True, traceback_end(error))
+        if self._position < len(self.stages):
+            return self._mismatch(f"aborted with {error.code}", None)
+        service, step = getattr(error, "service", ""), getattr(error, "step", "")
+        return Fail(str(error.code), error.message, service, step)
+
+    def _steps_mismatch(
+        self, steps: list[FlowStep], logged: list[LoggedStep], stored: list[LoggedStep]
+    ) -> Fail:
+        if [_identity(one)[:3] for one in logged] != [_identity(one)[:3] for one in stored]:
+            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+        step = next(
+            step
+            for step, new, old in zip(steps, logged, stored, strict=True)
+            if new.fingerprint != old.fingerprint
+        )
+        return self._mismatch(f"made a different request for {step.name}", step.site)
+
+    def _mismatch(self, did: str, site: CallSite | None) -> Fail:
+        stage = self.stages[self._position]
+        logged = _wait_text(stage.wait) if stage.wait else _steps_text(stage.steps)
+        where = f" ({site})" if site else location_of(self._flow.run)
+        found = f"the flow {did}{where}, but stage {stage.number} in the log has {logged}"
+        if self._locking:
+            # No bug: the data that the locking steps read has changed since the crash
+            return Fail(
+                ErrorCode.FINGERPRINT, clipped(f"after its locking steps ran again, {found}")
+            )
+        return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
+
+
+def _fault(message: str, site: CallSite) -> Fail:
+    return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
+
+
+def _logged(step: FlowStep) -> LoggedStep:
+    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
+    fingerprint = fingerprint_of(step.operation, step.request)
+    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
+
+
+def _performed(step: FlowStep) -> LoggedStep:
+    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
+    return LoggedStep(step.name, step.service, step.operation, b"", policy, step.request)
+
+
+def _after_abort(step: Step) -> LoggedStep:
+    return LoggedStep(step.name, step.service, step.operation)
+
+
+def _identity(step: LoggedStep) -> tuple[str, str, str, bytes]:
+    """What a replay must reproduce; retry policies and timeouts may change."""
+    return step.name, step.service, step.operation, step.fingerprint
+
+
+def _steps_text(steps: Sequence[FlowStep | LoggedStep]) -> str:
+    return clipped(", ".join(f"{step.name} at {step.service}" for step in steps), 200)
+
+
+def _wait_text(wait: WaitFor | FlowWait) -> str:
+    if not wait.event:
+        return "a timer"
+    return f"a wait for {wait.event}" + (f" ({wait.item!r})" if wait.item else "")

@@ -1,0 +1,612 @@
+"""What a flow's function works with: `Tx`, its events and its exceptions.
+
+Awaiting a step or a wait suspends the function with an `Ask`. `FlowRun` gets the answers from the
+services or from the log, stores them in the objects asked for, and resumes the function.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Concatenate, Generic, NamedTuple, NoReturn, TypeVar, overload
+
+import msgspec
+from pydantic import BaseModel, ValidationError
+
+from raytx.orchestrator.core.records import StepAnswer
+from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
+from raytx.orchestrator.core.saga import NAME
+from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import (
+    CODE_CHARS_MAX,
+    EVENT_BYTES_MAX,
+    FLOW_STEPS_MAX,
+    FLOW_WAIT_MS_MAX,
+    ITEM_CHARS_MAX,
+    REQUEST_BYTES_MAX,
+    clipped,
+    escape_control_characters,
+    has_control_characters,
+)
+from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.values.codec import (
+    codec_of,
+    decode_plain,
+    describe,
+    encode_plain,
+    input_reader,
+    why_unreadable,
+)
+
+RequestT = TypeVar("RequestT", bound=BaseModel)
+ResultT = TypeVar("ResultT", bound=BaseModel)
+BodyT = TypeVar("BodyT", bound=BaseModel)
+T = TypeVar("T")
+T2 = TypeVar("T2")
+T3 = TypeVar("T3")
+
+# A coroutine of `Tx`; without `Any`, which would make type checkers give up on `gather`
+Pending = Coroutine[object, None, T]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+
+
+class NoResult:
+    """Base of `Refused` and `NotYet`, so that type checkers leave them out of a step's result."""
+
+    __slots__ = ()
+
+
+class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action that it is
+    """Raise this in a flow to abort its transaction: all of its steps are rolled back.
+
+    Args:
+        code: a stable word such as REJECTED, at most 64 characters; the outcome has it.
+        message: for a person to read; it is stored and shown, so leave secrets out.
+
+    Raises:
+        ValueError: the code is empty, too long or has control characters.
+    """
+
+    def __init__(self, code: str, message: str = "") -> None:
+        if not 1 <= len(code) <= CODE_CHARS_MAX or has_control_characters(code):
+            raise ValueError(f"an abort's code is a plain word of 1 to {CODE_CHARS_MAX} characters")
+        super().__init__(f"{code}: {message}" if message else code)
+        self.code = code
+        self.message = clipped(escape_control_characters(message))
+
+
+class StepFailed(Abort):
+    """A step was refused or timed out. Unless the flow catches this, it aborts with the code.
+
+    Attributes:
+        code: of the service's refusal, or an `ErrorCode`.
+        message: for a person to read.
+        service: the service of the step.
+        step: the step's name.
+    """
+
+    def __init__(self, code: str, message: str, service: str, step: str) -> None:
+        super().__init__(code, message)
+        self.service, self.step = service, step
+
+
+class WaitTimeout(Abort):
+    """An event did not arrive in time. Unless the flow catches this, it aborts.
+
+    Attributes:
+        event: the event's name.
+        item: as given to `Tx.wait`.
+    """
+
+    def __init__(self, event: str, item: str = "") -> None:
+        which = f"{event!r} for {item!r}" if item else repr(event)
+        super().__init__(ErrorCode.WAIT_TIMEOUT, f"the event {which} did not arrive in time")
+        self.event, self.item = event, item
+
+
+class FlowError(Exception):
+    """The function broke a rule of flows. Catching it does not help: the flow has failed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Event(Generic[BodyT]):
+    """A kind of message that a flow can wait for, such as an approval or a provider's webhook.
+
+    Args:
+        name: lower-case letters, digits and _.
+        model: pydantic model of its body.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION.
+    """
+
+    name: str
+    model: type[BodyT]
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
+            problem = (
+                "name must be 1 to 64 lower-case letters, digits and _, beginning with a letter"
+            )
+        elif not isinstance(self.model, type) or not issubclass(self.model, BaseModel):
+            problem = f"model must be a pydantic model, `class ...(BaseModel)`; got {self.model!r}"
+        else:
+            problem = why_unreadable(self.model, "its body cannot be stored and read back: ")
+        if problem:
+            raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"event {self.name!r}: {problem}")
+
+    def encode(self, body: Any) -> bytes:
+        """Validate a body, given as the model or as plain data, and encode it.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
+        """
+        run = fresh_context().run
+        try:
+            payload, _ = run(codec_of(self.model).encode, run(input_reader(self.model), body))
+        except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
+            problem = describe(error) if isinstance(error, ValidationError) else clipped(str(error))
+            raise DefiniteError(ErrorCode.INVALID_INPUT, f"event {self.name}: {problem}") from None
+        if len(payload) > EVENT_BYTES_MAX:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"event {self.name}: body of {len(payload)} bytes, at most {EVENT_BYTES_MAX}: "
+                "send a reference to the data instead",
+            )
+        return payload
+
+    def read(self, payload: bytes) -> BodyT:
+        """Decode a body that `encode` has accepted."""
+        return codec_of(self.model).read(decode_plain(payload))  # type: ignore[return-value]
+
+
+class Target(NamedTuple):
+    """An operation that a flow may call."""
+
+    service: str
+    operation: str
+    # "prepare", "transact" or "perform"
+    part: str
+    read_result: Callable[[bytes], BaseModel]
+
+
+class FlowStep(msgspec.Struct, eq=False):
+    """A step that a flow has asked for."""
+
+    name: str
+    service: str
+    operation: str
+    request: bytes
+    locking: bool
+    site: CallSite
+    finish_retry: RetryPolicy
+    prepare_retry: RetryPolicy = PREPARE_RETRY
+    # 0: none
+    timeout_ms: int = 0
+    answer: StepAnswer | None = None
+    # It belongs to a `gather` that raised
+    abandoned: bool = False
+
+
+class WaitFor(msgspec.Struct, eq=False):
+    """A wait that a flow has asked for: an event with a timeout, or a time."""
+
+    site: CallSite
+    event: str = ""
+    item: str = ""
+    timeout_ms: int = 0
+    until_ms: int = 0
+    # None: it has timed out
+    body: bytes | None = None
+
+
+class Ask(msgspec.Struct):
+    """What a suspended function waits for."""
+
+    steps: list[FlowStep]
+    wait: WaitFor | None = None
+
+    def __await__(self) -> Generator[Ask, None, None]:
+        yield self
+
+
+class _Awaitable(NamedTuple):
+    coroutine: Coroutine[Any, Any, Any]
+    site: CallSite
+    step: FlowStep | None
+
+
+class Asked:
+    """Everything that one execution of a function has asked for, and the first rule it broke."""
+
+    def __init__(self, targets: Mapping[str, Target], events: Mapping[str, Event[Any]]) -> None:
+        self.targets, self.events = targets, events
+        self.now_ms = 0
+        self.steps: list[FlowStep] = []
+        self.performs: list[FlowStep] = []
+        self.awaitables: list[_Awaitable] = []
+        # For each `gather` whose branch is running, the steps that it has begun
+        self.gathers: list[list[FlowStep]] = []
+        # A `FlowError`, or the exception of a `gather` with a locking step. It ends the flow
+        self.fatal: Exception | None = None
+        self.closed = False
+        self._counts: Counter[str] = Counter()
+
+    def refuse(self, message: str) -> NoReturn:
+        error = FlowError(message)
+        self.fatal = self.fatal or error
+        raise error
+
+    def new_name(self, name: str | None, operation: str) -> str:
+        if name is not None and not (isinstance(name, str) and NAME.fullmatch(name)):
+            self.refuse(f"name must be 1 to 64 lower-case letters, digits and _; got {name!r}")
+        if len(self.steps) + len(self.performs) >= FLOW_STEPS_MAX:
+            self.refuse(f"a flow has at most {FLOW_STEPS_MAX} steps: put more items into a request")
+        name = name or operation
+        self._counts[name] = count = self._counts[name] + 1
+        return name if count == 1 else f"{name}.{count}"
+
+    def begin(self, step: FlowStep) -> None:
+        for begun in self.gathers:
+            begun.append(step)
+
+    def track(
+        self, coroutine: Coroutine[Any, Any, T], site: CallSite, step: FlowStep | None = None
+    ) -> Coroutine[Any, Any, T]:
+        if self.closed:
+            coroutine.close()
+            raise FlowError("this tx has ended: do not use it in `finally` or keep it for later")
+        self.awaitables.append(_Awaitable(coroutine, site, step))
+        return coroutine
+
+    def never_awaited(self) -> CallSite | None:
+        for coroutine, site, step in self.awaitables:
+            is_new = inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+            if is_new and not (step and step.abandoned):
+                return site
+        return None
+
+
+class Tx:
+    """The first argument of a flow's function: runs steps and waits on behalf of the transaction.
+
+    The function must be deterministic, because it is replayed from the log after a crash or a wait.
+    Use `now` instead of the clock, and get anything else that varies from a step.
+
+    Attributes:
+        transaction: the transaction id, 32 hexadecimal digits.
+    """
+
+    def __init__(self, transaction: str, asked: Asked) -> None:
+        self.transaction = transaction
+        self._asked = asked
+
+    @property
+    def now(self) -> datetime:
+        """When the transaction began or, after a wait, when it woke up; in UTC."""
+        return _EPOCH + self._asked.now_ms * _MS
+
+    @overload
+    def step(
+        self,
+        handler: Callable[
+            Concatenate[Any, RequestT, ...], ResultT | NoResult | Awaitable[ResultT | NoResult]
+        ],
+        request: RequestT,
+        *,
+        name: str | None = None,
+        timeout: timedelta | None = None,
+        prepare_retry: RetryPolicy = ...,
+        finish_retry: RetryPolicy = ...,
+    ) -> Pending[ResultT]: ...
+
+    @overload
+    def step(
+        self,
+        handler: str,
+        request: Any,
+        *,
+        name: str | None = None,
+        timeout: timedelta | None = None,
+        prepare_retry: RetryPolicy = ...,
+        finish_retry: RetryPolicy = ...,
+    ) -> Pending[Any]: ...
+
+    def step(
+        self,
+        handler: Any,
+        request: Any,
+        *,
+        name: str | None = None,
+        timeout: timedelta | None = None,
+        prepare_retry: RetryPolicy = PREPARE_RETRY,
+        finish_retry: RetryPolicy = FINISH_RETRY,
+    ) -> Pending[Any]:
+        """Run a step, which commits if the function returns and rolls back if it aborts.
+
+        Args:
+            handler: a service's `prepare_x` or `transact_x` method, or "service.operation".
+            request: the handler's request model.
+            name: defaults to the operation. Repeated names are numbered: `reserve`, `reserve.2`.
+            timeout: how long to wait for the service; by default, until the flow's deadline.
+            prepare_retry: how the prepare is retried.
+            finish_retry: how the commit or rollback is retried.
+
+        Returns:
+            An awaitable of the handler's result.
+
+        Raises:
+            StepFailed: the step was refused or timed out, and will be rolled back. The failure of a
+                step at a `SerializableService` cannot be caught: it aborts the flow.
+        """
+        site, target = CallSite.of_caller(), self._target(handler)
+        if target.part == "perform":
+            self._asked.refuse(f"{_spelled(target)} cannot be undone: call it with tx.after_commit")
+        step = self._new_step(target, request, name, finish_retry, site)
+        step.prepare_retry = self._policy("prepare_retry", prepare_retry)
+        step.timeout_ms = 0 if timeout is None else self._duration_ms(timeout)
+        self._asked.steps.append(step)
+        return self._asked.track(self._run_step(step, target), site, step)
+
+    @overload
+    def gather(self, first: Awaitable[T], second: Awaitable[T2], /) -> Pending[tuple[T, T2]]: ...
+
+    @overload
+    def gather(
+        self, first: Awaitable[T], second: Awaitable[T2], third: Awaitable[T3], /
+    ) -> Pending[tuple[T, T2, T3]]: ...
+
+    @overload
+    def gather(self, *branches: Awaitable[T]) -> Pending[tuple[T, ...]]: ...
+
+    def gather(self, *branches: Any) -> Pending[tuple[Any, ...]]:  # type: ignore[misc]
+        """Run steps, or coroutines that await steps, in parallel.
+
+        If a branch raises, `gather` raises the same exception, and the steps of all branches are
+        rolled back even if the flow goes on to commit.
+
+        Returns:
+            An awaitable of the branches' results, in the order of the arguments.
+        """
+        site = CallSite.of_caller()
+        for branch in branches:
+            if not inspect.iscoroutine(branch):
+                self._asked.refuse(
+                    f"tx.gather takes steps or coroutines, not a {type(branch).__name__}: unpack "
+                    "a list or generator with *"
+                )
+        return self._asked.track(self._run_branches(branches), site)
+
+    @overload
+    def after_commit(
+        self,
+        handler: Callable[Concatenate[Any, RequestT, ...], Any],
+        request: RequestT,
+        *,
+        name: str | None = None,
+        finish_retry: RetryPolicy = ...,
+    ) -> None: ...
+
+    @overload
+    def after_commit(
+        self,
+        handler: str,
+        request: Any,
+        *,
+        name: str | None = None,
+        finish_retry: RetryPolicy = ...,
+    ) -> None: ...
+
+    def after_commit(
+        self,
+        handler: Any,
+        request: Any,
+        *,
+        name: str | None = None,
+        finish_retry: RetryPolicy = FINISH_RETRY,
+    ) -> None:
+        """Perform a step once the transaction has committed, such as sending an email.
+
+        Args:
+            handler: a service's `perform_x` method, or "service.operation".
+            request: the handler's request model.
+            name: as for `step`.
+            finish_retry: how the step is retried.
+        """
+        site, target = CallSite.of_caller(), self._target(handler)
+        if target.part != "perform":
+            self._asked.refuse(f"{_spelled(target)} is not a perform: call it with await tx.step")
+        self._asked.performs.append(self._new_step(target, request, name, finish_retry, site))
+
+    def wait(
+        self, event: Event[BodyT], *, timeout: timedelta | None = None, item: str = ""
+    ) -> Pending[BodyT]:
+        """Sleep until an event arrives. The steps so far keep their holds.
+
+        An event that was sent before the wait began is not lost.
+
+        Args:
+            event: one of the flow's `events`.
+            timeout: at most 90 days, which is the default.
+            item: tells events of one name apart, such as one approval for each seller.
+
+        Returns:
+            An awaitable of the event's body.
+
+        Raises:
+            WaitTimeout: the event did not arrive in time.
+        """
+        site, asked = CallSite.of_caller(), self._asked
+        if not isinstance(event, Event) or asked.events.get(event.name) != event:
+            asked.refuse(f"{getattr(event, 'name', event)!r} is not in the flow's events=[...]")
+        if problem := check_item(item):
+            asked.refuse(problem)
+        timeout_ms = FLOW_WAIT_MS_MAX if timeout is None else self._duration_ms(timeout)
+        wait = WaitFor(site, event.name, item, timeout_ms)
+        return asked.track(self._run_wait(wait, event), site)
+
+    def sleep_until(self, when: datetime) -> Pending[None]:
+        """Sleep until a time, such as `tx.now + timedelta(days=1)`.
+
+        Args:
+            when: with a time zone, and at most 90 days after `now`.
+        """
+        site = CallSite.of_caller()
+        if not isinstance(when, datetime) or when.utcoffset() is None:
+            self._asked.refuse(
+                f"when must be a datetime with a time zone, such as tx.now + timedelta(days=1); "
+                f"got {when!r}"
+            )
+        until_ms = -((_EPOCH - when) // _MS)
+        if until_ms - self._asked.now_ms > FLOW_WAIT_MS_MAX:
+            self._asked.refuse(f"{when} is more than 90 days away: sleep several times")
+        return self._asked.track(self._sleep(WaitFor(site, until_ms=max(until_ms, 0))), site)
+
+    def _target(self, handler: Any) -> Target:
+        key = handler
+        if not isinstance(handler, str):
+            service = getattr(getattr(handler, "__self__", None), "name", None)
+            if not isinstance(service, str):
+                self._asked.refuse(
+                    "handler must be a method of a service instance, such as stock.prepare_take, "
+                    f'or "service.operation"; got {getattr(handler, "__qualname__", handler)!r}'
+                )
+            key = f"{service}.{handler.__name__}"
+        target = self._asked.targets.get(key)
+        if target is None:
+            self._asked.refuse(
+                f"{key} is not a prepare_, transact_ or perform_ operation of the flow's "
+                "services=[...]"
+            )
+        return target
+
+    def _new_step(
+        self,
+        target: Target,
+        request: Any,
+        name: str | None,
+        finish_retry: RetryPolicy,
+        site: CallSite,
+    ) -> FlowStep:
+        asked = self._asked
+        try:
+            payload = encode_plain(request)
+        except (TypeError, ValueError, OverflowError) as error:
+            asked.refuse(f"the request cannot be sent: {error}")
+        if len(payload) > REQUEST_BYTES_MAX:
+            asked.refuse(f"the request has {len(payload)} bytes, at most {REQUEST_BYTES_MAX}")
+        step = FlowStep(
+            asked.new_name(name, target.operation),
+            target.service,
+            target.operation,
+            payload,
+            target.part == "transact",
+            site,
+            self._policy("finish_retry", finish_retry),
+        )
+        asked.begin(step)
+        return step
+
+    def _policy(self, name: str, policy: RetryPolicy) -> RetryPolicy:
+        if not isinstance(policy, RetryPolicy):
+            self._asked.refuse(f"{name} must be a RetryPolicy; got {policy!r}")
+        return policy
+
+    def _duration_ms(self, timeout: timedelta) -> int:
+        if not isinstance(timeout, timedelta) or timeout > FLOW_WAIT_MS_MAX * _MS:
+            self._asked.refuse(f"timeout must be a timedelta of at most 90 days; got {timeout!r}")
+        # The time left until a date may be negative
+        return max(timeout // _MS, 1)
+
+    async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
+        self._asked.begin(step)
+        await Ask([step])
+        answer = step.answer
+        assert answer is not None
+        if answer.code:
+            raise StepFailed(answer.code, answer.message, step.service, step.name)
+        return target.read_result(answer.result)
+
+    async def _sleep(self, wait: WaitFor) -> None:
+        if self._asked.gathers:
+            self._asked.refuse("a flow cannot wait inside tx.gather: wait before or after it")
+        await Ask([], wait)
+
+    async def _run_wait(self, wait: WaitFor, event: Event[BodyT]) -> BodyT:
+        await self._sleep(wait)
+        if wait.body is None:
+            raise WaitTimeout(wait.event, wait.item)
+        return event.read(wait.body)
+
+    async def _run_branches(
+        self, branches: tuple[Coroutine[Any, Any, Any], ...]
+    ) -> tuple[Any, ...]:
+        """Advance the branches in lockstep, so that the order of the replies does not matter."""
+        begun: list[FlowStep] = []
+        running = dict(enumerate(branches))
+        results: list[Any] = [None] * len(branches)
+        try:
+            while steps := self._resume_all(running, results, begun):
+                await Ask(steps)
+        except Exception as error:
+            for step in begun:
+                step.abandoned = True
+            if any(step.locking for step in begun):
+                self._asked.fatal = self._asked.fatal or error
+            raise
+        finally:
+            for branch in running.values():
+                branch.close()
+        return tuple(results)
+
+    def _resume_all(
+        self,
+        running: dict[int, Coroutine[Any, Any, Any]],
+        results: list[Any],
+        begun: list[FlowStep],
+    ) -> list[FlowStep]:
+        """Resume each branch once. Returns the steps that they await, or raises the first error."""
+        steps: list[FlowStep] = []
+        failure: Exception | None = None
+        self._asked.gathers.append(begun)
+        try:
+            for index, branch in list(running.items()):
+                try:
+                    ask = branch.send(None)
+                    if not isinstance(ask, Ask):
+                        self._asked.refuse(ASYNCIO_IN_A_FLOW)
+                    steps += ask.steps
+                except StopIteration as stop:
+                    results[index] = stop.value
+                    del running[index]
+                except Exception as error:  # noqa: BLE001 - raised below
+                    # A bug in one branch must not hide behind an abort in another
+                    if failure is None or (
+                        isinstance(failure, Abort) and not isinstance(error, Abort)
+                    ):
+                        failure = error
+        finally:
+            self._asked.gathers.pop()
+        if failure is not None:
+            raise failure
+        return steps
+
+
+def check_item(item: object) -> str:
+    """Why this cannot be the item of an event; "" if it can."""
+    if isinstance(item, str) and len(item) <= ITEM_CHARS_MAX and not has_control_characters(item):
+        return ""
+    return (
+        f"item must be text of at most {ITEM_CHARS_MAX} characters, without control characters; "
+        f"got {clipped(repr(item), 80)}"
+    )
+
+
+def _spelled(target: Target) -> str:
+    return f"{target.service}.{target.part}_{target.operation}"

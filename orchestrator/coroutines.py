@@ -1,0 +1,66 @@
+"""Runs an app's coroutine by hand, with no event loop that it could reach."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+
+from raytx.orchestrator.import_path import source_file_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextvars import Context
+    from types import CodeType
+
+T = TypeVar("T")
+
+ASYNCIO_IN_A_FLOW = (
+    "a flow cannot use asyncio: write tx.gather instead of asyncio.gather, tx.sleep_until instead "
+    "of asyncio.sleep, and put I/O into a service"
+)
+
+
+class CallSite(NamedTuple):
+    """A line of the app's code."""
+
+    code: CodeType
+    line: int
+
+    @classmethod
+    def of_caller(cls) -> CallSite:
+        """The line that called the function which calls this one."""
+        frame: Any = inspect.currentframe()
+        frame = frame.f_back.f_back
+        return cls(frame.f_code, frame.f_lineno)
+
+    def __str__(self) -> str:
+        return f"{source_file_of(self.code.co_filename)}, line {self.line}, in {self.code.co_name}"
+
+
+class NoEventLoop:
+    """Stands in for the running loop, and calls `refuse` on any use.
+
+    With the real loop, `asyncio.gather` in a flow would start tasks in the shard's process, and
+    their errors would end it.
+    """
+
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+        self._refuse = refuse
+
+    def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function while this object is the running loop."""
+        running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
+        asyncio._set_running_loop(self)  # type: ignore[arg-type]  # noqa: SLF001
+        try:
+            return context.run(function, *arguments)
+        finally:
+            asyncio._set_running_loop(running)  # noqa: SLF001
+
+    def create_task(self, coroutine: Any, **_: Any) -> NoReturn:
+        # Otherwise Python would warn that it was never awaited
+        coroutine.close()
+        self._refuse(ASYNCIO_IN_A_FLOW)
+
+    def __getattr__(self, _: str) -> NoReturn:
+        self._refuse(ASYNCIO_IN_A_FLOW)
