@@ -30,7 +30,7 @@ PURE_LIBRARIES = frozenset(
         "bisect",
         "collections",
         "dataclasses",
-        "datetime",
+        "datetime.timedelta",
         "enum",
         "functools",
         "hashlib",
@@ -95,7 +95,7 @@ LAYERS = (
     "loadgen",
     "benchmarks",
 )
-# Their coroutines are those of a flow, which no event loop runs
+# Their coroutines are those of a flow, which no event loop runs, and `Tx.now` is a datetime
 DRIVEN_BY_HAND = {PurePosixPath(f"orchestrator/core/{name}.py") for name in ("tx", "flow_run")}
 RAY_EDGE = PurePosixPath("orchestrator/deploy/deployment.py")
 # They compare raytx with actors without it
@@ -177,6 +177,7 @@ def impurities(source: Source) -> list[str]:
         f"{path} imports {name}"
         for name in imported(tree)
         if not is_part_of(name, PURE_LIBRARIES | PURE_OWN)
+        and not (path in DRIVEN_BY_HAND and name.startswith("datetime."))
     ]
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
