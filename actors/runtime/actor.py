@@ -39,7 +39,6 @@ from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.ids import partition_in, partition_of
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
-    Command,
     CommandBatch,
     Inquiry,
     Kind,
@@ -83,7 +82,7 @@ _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 class OwnerPort(Protocol):
     """The calls of a service to the transaction log and to the shards."""
 
-    async def ask(self, inquiries: list[Inquiry]) -> list[Command]:
+    async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Ask for the decisions of prepared steps.
 
         Returns:
@@ -92,6 +91,9 @@ class OwnerPort(Protocol):
         Raises:
             IndefiniteError: no shard answered; if some did, their answers are returned.
         """
+
+    async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
+        """Wound or ask about the holders of contended locks; returns the answers that arrive."""
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database at the transaction log.
@@ -592,7 +594,7 @@ class ServiceActor(Actor):
         epochs = self._runner.fence.epochs
         inquiries = [Inquiry(txn, step, epochs.get(partition_of(txn), 0)) for txn, step in held]
         try:
-            commands = await self._owner.ask(inquiries)
+            answers = await self._owner.ask(inquiries)
         except IndefiniteError as error:
             log_event(
                 "owner_unreachable",
@@ -601,7 +603,8 @@ class ServiceActor(Actor):
                 code=error.code,
                 message=error.message,
             )
-            commands = []
+            answers = []
+        commands = [command for batch in answers for command in batch.commands]
         waiting = {(one.transaction, one.step) for one in commands if one.kind is Kind.PREPARE}
         if doubted := self._in_doubt.answered(held, waiting):
             log_event(

@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import Command, Inquiry
+from raytx.orchestrator.core.messages import CommandBatch, Inquiry
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendRequest,
@@ -36,7 +36,7 @@ RETRY_S = 0.05
 
 K = TypeVar("K")
 T = TypeVar("T")
-_COMMANDS = msgspec.msgpack.Decoder(list[Command])
+_COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _STORED = msgspec.msgpack.Decoder(list[StoredTransaction])
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
@@ -148,8 +148,10 @@ class RemoteOwners:
         self._owner = make_port(LOG_ACTOR, "owner")
         self._register = make_port(LOG_ACTOR, "register_store")
         self._shards: dict[int, ActorPort] = {}
+        # By partition, the shard that the log named last
+        self._owners: dict[int, int] = {}
 
-    async def ask(self, inquiries: list[Inquiry]) -> list[Command]:
+    async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Return what to do with rows that are prepared but undecided, and whose shard is silent.
 
         The log names the shard that owns each transaction now. One that does not answer delays the
@@ -159,21 +161,7 @@ class RemoteOwners:
         Raises:
             IndefiniteError: nobody answered.
         """
-        by_partition: dict[int, list[Inquiry]] = {}
-        for inquiry in inquiries:
-            by_partition.setdefault(partition_of(inquiry.transaction), []).append(inquiry)
-        silent: list[IndefiniteError] = []
-        owners = await _answered(
-            {partition: self._shard_of(partition) for partition in by_partition}, silent
-        )
-        by_shard: dict[int, list[Inquiry]] = {}
-        for partition, shard in owners.items():
-            # After a failover of the database it has no owner until its shard has restarted
-            if shard >= 0:
-                by_shard.setdefault(shard, []).extend(by_partition[partition])
-        answers = await _answered(
-            {shard: self._inquire(shard, batch) for shard, batch in by_shard.items()}, silent
-        )
+        answers, silent = await self._ask(inquiries, self._shard_of)
         if silent and not answers:
             raise silent[0]
         if silent:
@@ -184,7 +172,15 @@ class RemoteOwners:
                 message=silent[0].message,
                 silent=len(silent),
             )
-        return [command for commands in answers.values() for command in commands]
+        return answers
+
+    async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
+        """Like `ask`, for the holders of contended locks, which is routine and frequent.
+
+        Owners are looked up only once, and silence is neither an error nor a warning. If an owner
+        has changed, `ask` finds out when the holder's row becomes overdue.
+        """
+        return (await self._ask(inquiries, self._known_shard_of))[0]
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Report to the log which database a service runs on; returns a reason for refusal, or "".
@@ -195,10 +191,36 @@ class RemoteOwners:
         payload = msgspec.msgpack.encode({"name": name, "uuid": uuid, "sequence": sequence})
         return (await self._register.call(payload)).decode()
 
-    async def _shard_of(self, partition: int) -> int:
-        return int(msgspec.msgpack.decode(await self._owner.call(partition))["shard"])
+    async def _ask(
+        self, inquiries: list[Inquiry], shard_of: Callable[[int], Awaitable[int]]
+    ) -> tuple[list[CommandBatch], list[IndefiniteError]]:
+        by_partition: dict[int, list[Inquiry]] = {}
+        for inquiry in inquiries:
+            by_partition.setdefault(partition_of(inquiry.transaction), []).append(inquiry)
+        silent: list[IndefiniteError] = []
+        owners = await _answered(
+            {partition: shard_of(partition) for partition in by_partition}, silent
+        )
+        by_shard: dict[int, list[Inquiry]] = {}
+        for partition, shard in owners.items():
+            # After a failover of the database it has no owner until its shard has restarted
+            if shard >= 0:
+                by_shard.setdefault(shard, []).extend(by_partition[partition])
+        answers = await _answered(
+            {shard: self._inquire(shard, batch) for shard, batch in by_shard.items()}, silent
+        )
+        return list(answers.values()), silent
 
-    async def _inquire(self, shard: int, inquiries: list[Inquiry]) -> list[Command]:
+    async def _known_shard_of(self, partition: int) -> int:
+        shard = self._owners.get(partition, -1)
+        return shard if shard >= 0 else await self._shard_of(partition)
+
+    async def _shard_of(self, partition: int) -> int:
+        owner = msgspec.msgpack.decode(await self._owner.call(partition))
+        self._owners[partition] = shard = int(owner["shard"])
+        return shard
+
+    async def _inquire(self, shard: int, inquiries: list[Inquiry]) -> CommandBatch:
         method = self._shards.get(shard)
         if method is None:
             method = self._shards[shard] = self._make_port(shard_actor(shard), "inquire")

@@ -143,10 +143,10 @@ class Shard(Actor):
     async def inquire(self, payload: bytes) -> bytes:
         """Tell a service what to do with undecided rows: a commit or rollback for each decided one.
 
-        There is no command for the others; the service asks again later.
+        The answer is a `CommandBatch`. It has no command for the others; the service asks again.
         """
         if self._state != "serving":
-            return msgspec.msgpack.encode([])
+            return encode(CommandBatch(SCHEMA_VERSION, "", "", []))
         inquiries = _INQUIRIES.decode(payload)
         for inquiry in inquiries:
             if inquiry.epoch > self._core.epochs.get(partition_of(inquiry.transaction), 0):
@@ -157,7 +157,7 @@ class Shard(Actor):
         commands, absent = self._core.inquire(mine)
         if absent:
             commands.extend(await self._look_up_inquiries(absent))
-        return msgspec.msgpack.encode(commands)
+        return encode(CommandBatch(SCHEMA_VERSION, "", "", commands))
 
     async def learn(self, payload: bytes = b"") -> bytes:
         """Read at the log what is paused, and obey it from now on; returns msgpack of `Pauses`."""

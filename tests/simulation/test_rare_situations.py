@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.core.ids import epoch_of, partition_of_key
-from raytx.orchestrator.core.messages import Inquiry, OutcomeStatus
+from raytx.orchestrator.core.messages import CommandBatch, Inquiry, OutcomeStatus
 from raytx.orchestrator.core.records import RECORD_SCHEMA, TakeRequest, encode
 from raytx.orchestrator.testing import given
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
@@ -145,7 +145,7 @@ def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) 
     cluster.send(Message(flights, "shard-0", "inquire", call, inquiry))
     with patch.object(SeededRandom, "hits", lambda _, kind, __: kind == "to zombie"):
         cluster.run_until(cluster.now_ms + 2)
-    assert msgspec.msgpack.decode(call.answer.result()) == []
+    assert msgspec.msgpack.decode(call.answer.result(), type=CommandBatch).commands == []
     settle(cluster)
     assert {"10c", "12"} <= marked(cluster)
     assert not zombie.alive

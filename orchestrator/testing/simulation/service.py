@@ -51,7 +51,6 @@ _REPORTED = float("inf")
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
-_SETTLING = msgspec.msgpack.Decoder(list[Command])
 _WANTED = {
     Kind.COMMIT: Decision.COMMIT,
     Kind.PERFORM: Decision.COMMIT,
@@ -115,7 +114,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             }
         answer = await super().call(role, method, payload)
         if method == "inquire":
-            commands = _SETTLING.decode(answer)
+            commands = COMMANDS.decode(answer).commands
             self.cluster.coverage.settled(commands)
             for command in commands:
                 # Not from here: a violation has to reach the loop, and a task would keep it

@@ -121,10 +121,11 @@ class Owner:
         known = [i for i in inquiries if i.transaction in self.decisions]
         if known:
             self.answered.set()
-        return [
+        commands = [
             Command(i.transaction, i.step, self.decisions[i.transaction], 1, i.epoch, "hold")
             for i in known
         ]
+        return [CommandBatch(1, "", "", commands)]
 
 
 class OneLoop(ServiceProcess):

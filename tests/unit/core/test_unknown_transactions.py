@@ -11,7 +11,7 @@ import pytest
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.fencing import ALARM_AFTER_MS, UNKNOWN_MAX, UnknownTransactions
 from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Inquiry
+from raytx.orchestrator.core.messages import CommandBatch, Inquiry
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.shard import actor as shard_module
 from raytx.orchestrator.shard.actor import Shard
@@ -44,7 +44,7 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
         monkeypatch.setattr(shard, "_now_ms", lambda now_ms=now_ms: now_ms)
         answer = await shard.inquire(inquiry)
         # Neither Commit nor Rollback: the hold stays
-        assert msgspec.msgpack.decode(answer) == []
+        assert msgspec.msgpack.decode(answer, type=CommandBatch).commands == []
         assert log.asked == [unknown_id]
     (alarm,) = alarms
     assert (alarm["event"], alarm["level"], alarm["transaction"]) == (

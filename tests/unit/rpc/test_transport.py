@@ -8,12 +8,13 @@ import pytest
 import ray
 
 from raytx.orchestrator.core.ids import make_id, partition_of
-from raytx.orchestrator.core.messages import Command, Inquiry, Kind
+from raytx.orchestrator.core.messages import Command, CommandBatch, Inquiry, Kind
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.ray_calls import RayPort
 from raytx.orchestrator.rpc.transport import RemoteOwners
 
 SILENT = IndefiniteError(ErrorCode.UNREACHABLE, "it did not answer")
+NOTHING = CommandBatch(1, "", "", [])
 
 
 def inquiry(partition):
@@ -44,16 +45,15 @@ class Deployment:
                 {"shard": payload % 3, "epoch": 1, "incarnation": "first"}
             )
         asked = msgspec.msgpack.decode(payload, type=list[Inquiry])
-        return msgspec.msgpack.encode(
-            [Command(one.transaction, one.step, Kind.COMMIT, 1, 1, "hold", b"") for one in asked]
-        )
+        commits = [Command(one.transaction, one.step, Kind.COMMIT, 1, 1, "hold") for one in asked]
+        return msgspec.msgpack.encode(CommandBatch(1, "", "", commits))
 
 
 async def asked(deployment, partitions):
-    commands = await RemoteOwners(deployment.port).ask(
+    answers = await RemoteOwners(deployment.port).ask(
         [inquiry(partition) for partition in partitions]
     )
-    return sorted(partition_of(command.transaction) for command in commands)
+    return sorted(partition_of(command.transaction) for one in answers for command in one.commands)
 
 
 async def test_everybody_is_asked_once():
@@ -90,11 +90,20 @@ async def test_an_answer_without_a_decision_is_an_answer():
     def port(actor, method):
         if actor == "shard-1":
             return SimpleNamespace(
-                call=lambda _payload: asyncio.sleep(0, msgspec.msgpack.encode([]))
+                call=lambda _payload: asyncio.sleep(0, msgspec.msgpack.encode(NOTHING))
             )
         return deployment.port(actor, method)
 
-    assert await RemoteOwners(port).ask([inquiry(0), inquiry(1)]) == []
+    assert await RemoteOwners(port).ask([inquiry(0), inquiry(1)]) == [NOTHING]
+
+
+async def test_holders_of_locks_are_asked_without_the_log_and_may_be_silent():
+    deployment = Deployment("shard-1")
+    owners = RemoteOwners(deployment.port)
+    for _ in range(3):
+        assert len(await owners.ask_holders([inquiry(0), inquiry(1)])) == 1
+    assert await owners.ask_holders([inquiry(1)]) == []
+    assert deployment.calls.count(("log", "owner")) == 2
 
 
 async def test_nothing_to_ask():
@@ -135,8 +144,8 @@ async def test_a_shard_that_is_stopped_does_not_keep_the_others_for_long(monkeyp
         return deployment.port(actor, method)
 
     async with asyncio.timeout(5):
-        (command,) = await RemoteOwners(port).ask([inquiry(0), inquiry(1)])
-    assert partition_of(command.transaction) == 0
+        (answer,) = await RemoteOwners(port).ask([inquiry(0), inquiry(1)])
+    assert [partition_of(command.transaction) for command in answer.commands] == [0]
 
 
 async def test_no_shard_is_asked_for_a_partition_without_an_owner():
