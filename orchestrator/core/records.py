@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 
 import msgspec
@@ -10,6 +11,10 @@ from raytx.orchestrator.core.messages import ActKind, FlowWait, Wire
 from raytx.orchestrator.core.retry import RetryPolicy
 
 RECORD_SCHEMA = 1
+# Each wake gives a flow a new deadline, this long after `Woken.at_ms`
+WAKE_DEADLINE_MS = 24 * 3_600_000
+# The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived
+WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
 
 
 class Decision(IntEnum):
@@ -226,6 +231,26 @@ class FlowRecords(Wire, frozen=True):
     # When the sleeper is due, Unix ms; None while the flow is awake
     wake_ms: int | None = None
 
+    @property
+    def wait(self) -> FlowWait | None:
+        """What the sleeper waits for; None while the flow is awake."""
+        return None if self.wake_ms is None else self.stages[-1].wait
+
+    def event(self, name: str, item: str) -> Signalled | None:
+        return next((one for one in self.events if (one.event, one.item) == (name, item)), None)
+
+    def extended(self, records: Iterable[Staged | Woken | Signalled]) -> FlowRecords:
+        """A copy with later records added."""
+        found = FlowRecords([*self.stages], [*self.wakes], [*self.events], self.wake_ms)
+        for record in records:
+            if isinstance(record, Staged):
+                found.stages.append(record)
+            elif isinstance(record, Woken):
+                found.wakes.append(record)
+            else:
+                found.events.append(record)
+        return found
+
 
 class StoredTransaction(Wire, frozen=True):
     """A transaction as the log has it."""
@@ -253,7 +278,7 @@ class AppendStatus(IntEnum):
     STORED = 0
     # The key is bound to the transaction in `stored`, which has the same fingerprint
     BOUND = 1
-    # The key is bound to a transaction with another fingerprint
+    # The key is bound to a transaction with another fingerprint, or the event has another body
     CONFLICT = 2
     # The epoch is stale; nothing was stored
     FENCED = 3
@@ -261,8 +286,10 @@ class AppendStatus(IntEnum):
     UNKNOWN = 4
     # The disk is full and the record would begin something new; nothing was stored
     FULL = 5
-    # The log's state does not allow this action of an operator; nothing was stored
+    # The log's state does not allow this operator action, stage, wake or event; nothing was stored
     REFUSED = 6
+    # The event would take its flow beyond the limits on events; nothing was stored
+    TOO_LARGE = 7
 
 
 class AppendResult(Wire, frozen=True):

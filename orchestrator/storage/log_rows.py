@@ -8,23 +8,27 @@ from __future__ import annotations
 
 import hashlib
 import zlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raytx.orchestrator.core.messages import Wire
+from raytx.orchestrator.core.messages import FlowWait, Wire
 from raytx.orchestrator.core.records import (
     RECORD_SCHEMA,
     Act,
     Begun,
     Decided,
+    FlowRecords,
     Parked,
     Pause,
     Pauses,
     Record,
     Resolved,
+    Signalled,
+    Staged,
     State,
     StoredTransaction,
+    Woken,
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Sql
@@ -38,6 +42,8 @@ BUCKET_DIGITS = 10
 AFTER_HEX = "g"
 # Terms of the time index, beside those of sagas, codes and services.
 COMMITTED, ABORTED = "committed", "aborted"
+# The column `kind` of `flow_records`
+FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2}
 _KNOWN_MAX = 4_096
 _KEY_HASH = hashlib.blake2b(digest_size=16)
 _STORED = """
@@ -116,12 +122,13 @@ def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction
                 recoveries,
             )
         )
+    flows = _load_flows(sql, [one.begun.transaction for one in found if one.begun.is_flow])
     resolved = load_resolved(sql, transactions)
     history = _parked_records(sql, [one.begun.transaction for one in found if not one.ended_ms])
     waits = _waits_in(history)
     # An operator's retry removes the mark, and a copy of the data knows of the loss only by it
     held = {one.transaction for one in history if one.code == ErrorCode.FAILOVER}
-    if not resolved and not waits and not held:
+    if not (resolved or waits or held or flows):
         return found
     return [
         msgspec.structs.replace(
@@ -129,9 +136,52 @@ def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction
             resolved=resolved.get(one.begun.transaction, []),
             waits=waits.get(one.begun.transaction, []),
             predates_loss=one.begun.transaction in held,
+            flow=flows.get(one.begun.transaction),
         )
         for one in found
     ]
+
+
+def _load_flows(sql: Sql, transactions: Sequence[str]) -> dict[str, FlowRecords]:
+    if not transactions:
+        return {}
+    records: dict[str, list[Any]] = {txn: [] for txn in transactions}
+    for _, data in flow_rows(sql, transactions):
+        record = decode_record(data).record
+        records[record.transaction].append(record)
+    wakes = dict(sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", transactions))
+    return {txn: FlowRecords(wake_ms=wakes.get(txn)).extended(records[txn]) for txn in records}
+
+
+def flow_rows(sql: Sql, transactions: Sequence[str]) -> list[tuple[int, bytes]]:
+    """Sequence and data of the Staged, Woken and Signalled records of these flows, in order."""
+    query = "SELECT f.sequence, r.data FROM flow_records f JOIN records r USING (sequence)"
+    return sorted(sql.rows_in(f"{query} WHERE f.txn IN", transactions))
+
+
+def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
+    """The sequences of these transactions' records other than Begun, Decided and Ended."""
+    queries = ("SELECT sequence FROM parkings", "SELECT sequence FROM flow_records")
+    return [row[0] for one in queries for row in sql.rows_in(f"{one} WHERE txn IN", transactions)]
+
+
+def load_wait(sql: Sql, sleeper: str) -> FlowWait | None:
+    query = "SELECT r.data FROM sleepers s JOIN records r USING (sequence) WHERE s.txn = ?"
+    record = decode_record(sql.value(query, (sleeper,))).record
+    assert isinstance(record, Staged)
+    return record.wait
+
+
+def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
+    """The number of sleepers by saga and version."""
+    rows = sql.rows("SELECT saga, version, COUNT(*) FROM sleepers GROUP BY saga, version")
+    return {(saga, version): count for saga, version, count in sorted(rows)}
+
+
+def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:
+    """The ids of the oldest sleepers of one version."""
+    query = "SELECT txn FROM sleepers WHERE saga = ? AND version = ? ORDER BY txn LIMIT ?"
+    return [txn for (txn,) in sql.rows(query, (saga, version, limit))]
 
 
 def as_decided(data: bytes) -> Decided:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from raytx.orchestrator.core.records import Staged, Woken
 from raytx.orchestrator.storage.log_rows import (
+    FLOW_KINDS,
     as_decided,
     bound_to,
     is_whole,
@@ -35,7 +37,7 @@ from raytx.orchestrator.storage.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from raytx.orchestrator.core.records import Act, StoredTransaction
 
@@ -147,6 +149,20 @@ class SqlLogTables(LogTables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         return load_stored(self.sql, transactions)
 
+    def due(
+        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
+    ) -> list[Columns]:
+        numbers = ", ".join(f"{one:d}" for one in (-1, *partitions))
+        return self.sql.rows(
+            "SELECT txn, stage FROM sleepers WHERE wake_ms >= ? AND wake_ms <= ? "
+            f"AND partition IN ({numbers}) ORDER BY wake_ms, txn LIMIT ?",
+            (first_ms, last_ms, limit),
+        )
+
+    def first_wake_ms(self) -> int | None:
+        found: int | None = self.sql.value("SELECT min(wake_ms) FROM sleepers")
+        return found
+
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         rows = self.sql.rows_in("SELECT number, data FROM acts WHERE txn IN", transactions)
         return [stored_act(*row).act for row in rows]
@@ -182,6 +198,12 @@ class SqlLogTables(LogTables):
         found = {txn: self._open(txn, columns) for txn, *columns in rows}
         for txn, records in load_resolved(self.sql, list(found)).items():
             found[txn].resolved = {record.step: record for record in records}
+        query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"
+        for txn, sequence, kind in self.sql.rows_in(query, list(found)):
+            flow = found[txn]
+            flow.last_sequence = max(flow.last_sequence, sequence)
+            flow.stages += kind == FLOW_KINDS[Staged]
+            flow.has_slept |= kind == FLOW_KINDS[Woken]
         return found
 
     def _open(self, txn: str, columns: Sequence[Any]) -> OpenTransaction:

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.core.ids import partition_of
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
@@ -51,6 +53,9 @@ PURGED: Final = "purged"
 # The log's meta value with (history, last record before it) for the last failovers and restarts
 CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
+# The `ended_sequence` of a sleeper. It keeps sleepers out of the index of open transactions, so
+# recovery, drains and reports take no longer with many of them.
+ASLEEP: Final = -1
 ALL_ROWS: Final = 1 << 62
 _BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
 _TEXTS: Final = {
@@ -281,6 +286,11 @@ class LogChanges(msgspec.Struct):
         committed: (state, sequence, decided_ms, attempts, txn).
         aborted: (state, sequence, decided_ms, attempts, code, message, service, step, txn).
         parked: (number of parked steps, txn).
+        flow_records: (txn, sequence, kind) of Staged, Woken and Signalled records.
+        woken: (txn,) of sleepers that are removed.
+        slept: new sleepers, as `SLEEPER_COLUMNS`.
+        due: (wake_ms, txn) of sleepers.
+        flow_states: (ASLEEP or 0, deadline_ms, txn) of the flows in `woken` and `slept`.
         ended: (state, sequence, ended_ms, txn).
         recovered: (recoveries, taken_sequence, txn).
         parkings: (txn, sequence) of Parked, Resolved and Act records.
@@ -302,6 +312,11 @@ class LogChanges(msgspec.Struct):
     committed: list[Columns] = []
     aborted: list[Columns] = []
     parked: list[Columns] = []
+    flow_records: list[Columns] = []
+    woken: list[Columns] = []
+    slept: list[Columns] = []
+    due: list[Columns] = []
+    flow_states: list[Columns] = []
     ended: list[Columns] = []
     recovered: list[Columns] = []
     parkings: list[Columns] = []
@@ -352,15 +367,19 @@ class OpenTransaction:
         resolved: by step, an operator's resolution with which its ledger has not agreed.
         recoveries: how often it was taken over in a row without a new record.
         taken_sequence: the log's last record when it was taken over last.
+        stages: how many a flow has logged.
+        has_slept: whether it is a flow that was woken at least once.
     """
 
     __slots__ = (
         "decided",
+        "has_slept",
         "last_sequence",
         "parked",
         "partition",
         "recoveries",
         "resolved",
+        "stages",
         "taken_sequence",
     )
 
@@ -371,7 +390,18 @@ class OpenTransaction:
         self.parked: dict[str, Parked] = {}
         self.resolved: dict[str, Resolved] | None = None
         self.recoveries = 0
-        self.taken_sequence = 0
+        self.taken_sequence = self.stages = 0
+        self.has_slept = False
+
+    @classmethod
+    def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:
+        found = cls(partition_of(stored.begun.transaction), last_sequence)
+        found.decided, found.recoveries = stored.decided, stored.recoveries
+        found.parked = {one.step: one for one in stored.parked}
+        found.resolved = {one.step: one for one in stored.resolved} or None
+        if stored.flow is not None:
+            found.stages, found.has_slept = len(stored.flow.stages), bool(stored.flow.wakes)
+        return found
 
     @property
     def unsettled(self) -> bool:
@@ -383,7 +413,7 @@ class LogMemory(NamedTuple):
     """What the log's owner keeps in memory.
 
     Attributes:
-        open: transactions that have not ended, by id.
+        open: transactions that have not ended and do not sleep, by id.
         unsettled: those that have ended while a ledger has yet to agree with a resolution.
         owners: by partition.
         shards: by number.
@@ -406,6 +436,8 @@ class LogTables(Tables):
 
     # A failover or a restore may have lost the decisions of transactions with a lower epoch
     loss_epoch = 0
+    # Changes whenever the database may have lost commits, after which sequences can recur
+    history = ""
 
     @abstractmethod
     def write(self, changes: LogChanges) -> None:
@@ -426,6 +458,16 @@ class LogTables(Tables):
     @abstractmethod
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these ids that the log knows, in any order."""
+
+    @abstractmethod
+    def due(
+        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
+    ) -> list[Columns]:
+        """(txn, stage) of the first sleepers with a `wake_ms` in this range, by that and by id."""
+
+    @abstractmethod
+    def first_wake_ms(self) -> int | None:
+        """The lowest `wake_ms` of all sleepers; None if there are none."""
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:

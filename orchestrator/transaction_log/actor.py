@@ -15,6 +15,7 @@ from raytx.orchestrator.core.records import (
     RECORD_SCHEMA,
     Act,
     AppendRequest,
+    DueRequest,
     LoadRequest,
     StoredTransaction,
     TakeRequest,
@@ -39,6 +40,7 @@ READERS = 2
 _APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 _LOAD = msgspec.msgpack.Decoder(LoadRequest)
+_DUE = msgspec.msgpack.Decoder(DueRequest)
 _ACT = msgspec.msgpack.Decoder(Act)
 
 
@@ -105,6 +107,8 @@ class TransactionLog(Actor):
                 "append": self.append,
                 "take": self.take,
                 "load": self.load,
+                "due": self.due,
+                "position": self.position,
                 "owner": self.owner,
                 "register_store": self.register_store,
                 "pauses": self.pauses,
@@ -176,6 +180,18 @@ class TransactionLog(Actor):
             restarts=reply.restarts,
         )
         return msgspec.msgpack.encode(reply)
+
+    async def due(self, payload: bytes) -> bytes:
+        """Answer a `DueRequest` with a list of `DueSleeper`."""
+        request = _DUE.decode(payload)
+        writer = await self._serving()
+        if not self._store.may_be_due(request.now_ms):
+            return msgspec.msgpack.encode([])
+        return msgspec.msgpack.encode(await writer.call(lambda store: store.due(request)))
+
+    async def position(self, _payload: bytes = b"") -> bytes:
+        """The `Position` for a snapshot, taken between two write transactions."""
+        return msgspec.msgpack.encode(await (await self._serving()).call(LogStore.position))
 
     async def owner(self, partition: int) -> bytes:
         """The owner of a partition, msgpack of {shard, epoch, incarnation}; shard -1 = none yet."""

@@ -5,6 +5,9 @@ The log's rules are here; they read and write no store:
 - A record under a stale epoch is not stored (fenced).
 - A key is bound once.
 - The first decision wins.
+- A flow's stages are stored once, in order, and before its decision.
+- Only a Woken record ends a wait, and the log chooses between event and timeout when it stores it.
+- The first event of a name and item wins.
 - Later records of a batch see the earlier ones.
 """
 
@@ -12,9 +15,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.ids import epoch_of, partition_of
-from raytx.orchestrator.core.messages import ActKind
+from raytx.orchestrator.core.messages import ActKind, FlowWait
 from raytx.orchestrator.core.records import (
+    WAKE_CANCELLED,
+    WAKE_DEADLINE_MS,
+    WAKE_SIGNALLED,
     Act,
     AppendRequest,
     AppendResult,
@@ -24,16 +32,22 @@ from raytx.orchestrator.core.records import (
     Decided,
     Decision,
     Ended,
+    FlowRecords,
     Parked,
     Record,
     Resolved,
+    Signalled,
+    Staged,
     State,
     StoredTransaction,
+    Woken,
 )
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
     COMMITTED,
+    FLOW_KINDS,
     TimeIndex,
     code_term,
     digest_of_key,
@@ -41,7 +55,13 @@ from raytx.orchestrator.storage.log_rows import (
     saga_term,
     service_term,
 )
-from raytx.orchestrator.storage.tables import Columns, LogChanges, LogMemory, OpenTransaction
+from raytx.orchestrator.storage.tables import (
+    ASLEEP,
+    Columns,
+    LogChanges,
+    LogMemory,
+    OpenTransaction,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -51,9 +71,13 @@ FENCED = AppendResult(AppendStatus.FENCED)
 UNKNOWN = AppendResult(AppendStatus.UNKNOWN)
 FULL = AppendResult(AppendStatus.FULL)
 REFUSED = AppendResult(AppendStatus.REFUSED)
+CONFLICT = AppendResult(AppendStatus.CONFLICT)
+TOO_LARGE = AppendResult(AppendStatus.TOO_LARGE)
 
 # How far a shard's clock may be behind the log's.
 LAG_MS_MAX = 60_000
+# Each new event of a flow reads the others, so their number is limited as well as their size
+EVENTS_MAX = 1_024
 # By decision, and by whether the transaction has ended.
 _STATES: Final = {
     (Decision.COMMIT, False): State.COMMITTING,
@@ -68,7 +92,8 @@ class Known(NamedTuple):
 
     Attributes:
         bound: key to transaction id.
-        stored: by id, the transactions of those keys, and the named ones that are not open.
+        stored: by id, the transactions of those keys, the named ones that are not open, and the
+            flows that get a wait, a wake or an event.
         acts: earlier operator actions on the transactions that the batch has one for.
     """
 
@@ -117,6 +142,17 @@ class Batch:
         # The last word of the batch: on how many steps are parked, and on each resolution.
         self._parked: dict[str, int] = {}
         self._resolutions: dict[tuple[str, str], tuple[int, bool] | None] = {}
+        # The last word on flows: new sleepers, earlier wakes, removed sleepers, and their states
+        self._slept: dict[str, Columns] = {}
+        self._due: dict[str, int] = {}
+        self._woken: set[str] = set()
+        self._flow_states: dict[str, tuple[int, int]] = {}
+        # The records of the flows in `known` and of those that the batch begins, kept current
+        self._flows = {txn: one.flow for txn, one in self._stored.items() if one.flow is not None}
+        # Until `finish`, a sleeper is treated like any open transaction
+        for txn, flow in self._flows.items():
+            if flow.wake_ms is not None:
+                self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
 
     def apply(self, request: AppendRequest, *, admitting: bool = True) -> list[AppendResult]:
         """Apply one request; returns a result for each record. Without `admitting`, none begins."""
@@ -140,8 +176,21 @@ class Batch:
                 changes.settled.append(key)
             else:
                 changes.resolutions.append((*key, *resolution))
+        if self._flows:
+            self._finish_flows()
         changes.facets = self._index.take_new()
         changes.meta.append(("last_record", self.last_record))
+
+    def _finish_flows(self) -> None:
+        changes = self._changes
+        changes.woken = [(txn,) for txn in sorted(self._woken)]
+        changes.slept = list(self._slept.values())
+        changes.due = [(wake_ms, txn) for txn, wake_ms in self._due.items()]
+        changes.flow_states = [(*state, txn) for txn, state in self._flow_states.items()]
+        # A sleeper leaves memory, so it neither holds back the watermark nor is exempt from it
+        for txn, flow in self._flows.items():
+            if flow.wake_ms is not None:
+                del self._open[txn]
 
     def _begun(self, record: Begun) -> AppendResult:
         """Begin a transaction, unless its key is bound to another one."""
@@ -191,6 +240,8 @@ class Batch:
             return UNKNOWN if stored is None else AppendResult(AppendStatus.STORED, decided=stored)
         if transaction.decided is None:
             self._store_decided(transaction, record)
+            if record.transaction in self._flows:
+                self._make_due(record.transaction, WAKE_CANCELLED)
         return AppendResult(AppendStatus.STORED, decided=transaction.decided)
 
     def _end(self, record: Ended) -> AppendResult:
@@ -201,6 +252,8 @@ class Batch:
         # An undecided transaction cannot have ended: the sender means another one.
         if transaction.decided is None:
             return UNKNOWN
+        if record.transaction in self._flows and self._flows[record.transaction].wait:
+            self._remove_sleeper(record.transaction, record.at_ms)
         if transaction.parked:
             transaction.parked = {}
             self._parked[record.transaction] = 0
@@ -305,6 +358,101 @@ class Batch:
             self._store_act(record)
         return STORED
 
+    def _stage(self, record: Staged) -> AppendResult:
+        """Store a flow's next stage; one with a wait makes the flow a sleeper."""
+        txn = record.transaction
+        transaction, flow = self._open.get(txn), self._flows.get(txn)
+        if transaction is None:
+            return self._not_open(txn)
+        if record.number < transaction.stages:
+            return STORED
+        if transaction.decided is not None:
+            return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
+        is_awake = record.wait is None if flow is None else flow.wake_ms is None
+        if record.number > transaction.stages or not is_awake:
+            return REFUSED
+        transaction.stages += 1
+        self._store_flow_record(transaction, record)
+        if record.wait is not None:
+            self._sleep(transaction, record, record.wait)
+        return STORED
+
+    def _sleep(self, transaction: OpenTransaction, record: Staged, wait: FlowWait) -> None:
+        txn = record.transaction
+        begun, flow = self._new.get(txn) or self._stored[txn].begun, self._flows[txn]
+        wake_ms = max(wait.until_ms, WAKE_SIGNALLED)
+        if flow.event(wait.event, wait.item) is not None:
+            wake_ms = WAKE_SIGNALLED
+        self._flows[txn] = replace(flow, wake_ms=wake_ms)
+        place = record.number, transaction.last_sequence
+        self._slept[txn] = txn, transaction.partition, begun.saga, begun.version, *place, wake_ms
+        self._flow_states[txn] = ASLEEP, wait.until_ms
+
+    def _wake(self, record: Woken) -> AppendResult:
+        """End the wait of a due sleeper, and answer with the whole transaction."""
+        txn = record.transaction
+        transaction, flow = self._open.get(txn), self._flows.get(txn)
+        if transaction is None or flow is None:
+            return self._not_open(txn) if transaction is None else REFUSED
+        if flow.wake_ms is None or flow.wait is None:
+            # The reply to the first Woken may have been lost, and only a reply resumes the flow
+            is_repeat = bool(flow.wakes) and flow.wakes[-1].stage == record.stage
+            return (
+                AppendResult(AppendStatus.STORED, stored=self._load(txn)) if is_repeat else REFUSED
+            )
+        if record.stage != transaction.stages - 1 or record.at_ms < flow.wake_ms:
+            return REFUSED
+        by_event = flow.event(flow.wait.event, flow.wait.item) is not None
+        self._store_flow_record(transaction, replace(record, by_event=by_event))
+        self._remove_sleeper(txn, record.at_ms + WAKE_DEADLINE_MS)
+        transaction.has_slept = True
+        if transaction.recoveries:
+            transaction.recoveries = 0
+            self._changes.recovered.append((0, 0, txn))
+        return AppendResult(AppendStatus.STORED, stored=self._load(txn))
+
+    def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
+        self._flows[txn] = replace(self._flows[txn], wake_ms=None)
+        self._slept.pop(txn, None)
+        self._due.pop(txn, None)
+        self._woken.add(txn)
+        self._flow_states[txn] = 0, deadline_ms
+
+    def _signal(self, record: Signalled) -> AppendResult:
+        """Store an event; it makes the flow due if that waits for it."""
+        txn = record.transaction
+        transaction, flow = self._open.get(txn), self._flows.get(txn)
+        if flow is not None and (first := flow.event(record.event, record.item)) is not None:
+            return STORED if first.body == record.body else CONFLICT
+        if transaction is None:
+            return self._not_open(txn)
+        if flow is None or transaction.decided is not None or _has_timed_out(flow, record):
+            return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
+        if not self._admitting or not _has_room_for(flow, record):
+            return TOO_LARGE if self._admitting else FULL
+        self._store_flow_record(transaction, record)
+        if _awaits(flow.wait, record):
+            self._make_due(txn, WAKE_SIGNALLED)
+        return STORED
+
+    def _make_due(self, txn: str, wake_ms: int) -> None:
+        flow = self._flows[txn]
+        if flow.wake_ms is not None:
+            self._flows[txn], self._due[txn] = replace(flow, wake_ms=wake_ms), wake_ms
+
+    def _not_open(self, txn: str) -> AppendResult:
+        decided = self._ended_decision(txn)
+        return UNKNOWN if decided is None else AppendResult(AppendStatus.REFUSED, decided=decided)
+
+    def _store_flow_record(
+        self, transaction: OpenTransaction, record: Staged | Woken | Signalled
+    ) -> None:
+        txn = record.transaction
+        sequence = transaction.last_sequence = self._store(record)
+        self._changes.flow_records.append((txn, sequence, FLOW_KINDS[type(record)]))
+        if txn in self._flows:
+            self._flows[txn] = self._flows[txn].extended([record])
+
     def _store_parking(self, transaction: OpenTransaction, record: Parked | Resolved | Act) -> int:
         sequence = transaction.last_sequence = self._store(record)
         self._changes.parkings.append((record.transaction, sequence))
@@ -327,6 +475,8 @@ class Batch:
         sequence = self._store(record)
         self._bound[record.key], self._new[txn] = txn, record
         self._open[txn] = OpenTransaction(partition, sequence)
+        if record.is_flow:
+            self._flows[txn] = FlowRecords()
         self._index.add(saga_term(record.saga), txn)
         self._changes.keys.append((bytearray(digest_of_key(record.key)), sequence, txn))
         self._changes.begun.append(
@@ -388,7 +538,7 @@ class Batch:
         return None if stored is None else stored.decided
 
     def _load(self, txn: str) -> StoredTransaction:
-        """A transaction that a key is bound to, with what the batch has changed so far."""
+        """A transaction of `Known`, or a new one, with what the batch has changed so far."""
         transaction, ended_ms = self._ended.get(txn) or (self._open.get(txn), 0)
         if transaction is None:
             return self._stored[txn]
@@ -401,6 +551,7 @@ class Batch:
             list(transaction.parked.values()),
             transaction.recoveries,
             list((transaction.resolved or {}).values()),
+            flow=self._flows.get(txn),
         )
 
 
@@ -414,7 +565,26 @@ _HANDLERS: Final[Mapping[type, Callable[[Batch, Any], AppendResult]]] = {
     CancelledKey: Batch._cancel_key,  # noqa: SLF001
     Resolved: Batch._resolve,  # noqa: SLF001
     Act: Batch._act,  # noqa: SLF001
+    Staged: Batch._stage,  # noqa: SLF001
+    Woken: Batch._wake,  # noqa: SLF001
+    Signalled: Batch._signal,  # noqa: SLF001
 }
+
+
+def _awaits(wait: FlowWait | None, event: Signalled) -> bool:
+    return wait is not None and (wait.event, wait.item) == (event.event, event.item)
+
+
+def _has_timed_out(flow: FlowRecords, event: Signalled) -> bool:
+    """Whether the latest wait for an event that has not arrived is over."""
+    waits = [stage.number for stage in flow.stages if _awaits(stage.wait, event)]
+    return any(wake.stage in waits[-1:] for wake in flow.wakes)
+
+
+def _has_room_for(flow: FlowRecords, event: Signalled) -> bool:
+    size = sum(len(one.body) for one in (*flow.events, event))
+    size += sum(len(answer.result) for stage in flow.stages for answer in stage.answers)
+    return size <= FLOW_BYTES_MAX and len(flow.events) < EVENTS_MAX
 
 
 def act_row(number: int, act: Act, now_ms: int) -> Columns:

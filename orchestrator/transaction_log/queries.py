@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from raytx.orchestrator.core.ids import is_id, oldest_id
+from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.core.records import Parked, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import is_encodable
@@ -26,13 +27,15 @@ from raytx.orchestrator.storage.log_rows import (
     COMMITTED,
     bound_to,
     code_term,
+    count_sleepers,
     index_terms,
     load_parked,
+    load_wait,
     load_waits,
     saga_term,
     service_term,
 )
-from raytx.orchestrator.storage.tables import Snapshot, Sql
+from raytx.orchestrator.storage.tables import ASLEEP, Snapshot, Sql
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -54,10 +57,12 @@ _OPEN_STATES = {
 }
 COLUMNS = (
     "txn, key, saga, version, state, business_key, began_ms, deadline_ms, decided_ms, ended_ms, "
-    "code, message, service, step, attempts, parked"
+    "code, message, service, step, attempts, ended_sequence, parked"
 )
 # SQLite uses a partial index only where the query repeats its condition.
 _BUSINESS_KEY = "business_key = ? AND business_key != ''"
+# These two find the transactions that have not ended, each by its own index
+_AWAKE, _SLEEPING = "ended_sequence = 0", "txn IN (SELECT txn FROM sleepers)"
 _CONDITIONS = {
     "saga": "saga = ?",
     "code": "code = ?",
@@ -93,6 +98,7 @@ class TransactionQuery(msgspec.Struct, frozen=True):
         after: only those older than this transaction, the last one of the previous page.
         service: where it aborted, or where one of its steps is parked.
         key: business key or idempotency key.
+        sleeping: whether it is a flow that waits for an event or a timer.
     """
 
     state: str | None = None
@@ -106,6 +112,7 @@ class TransactionQuery(msgspec.Struct, frozen=True):
     after: str | None = None
     service: str | None = None
     key: str | None = None
+    sleeping: bool | None = None
 
 
 class TransactionSummary(msgspec.Struct, frozen=True):
@@ -115,6 +122,9 @@ class TransactionSummary(msgspec.Struct, frozen=True):
         code: why it aborted; message, service, step and attempts belong to it.
         parked: whether a step needs an operator.
         parked_steps: which steps, and why; empty where `LogReader.iterate` returned it.
+        deadline_ms: of a flow that has slept, the end of its wait or the deadline of its last wake.
+        sleeping: whether it is a flow that waits for an event or a timer.
+        wait: what that sleeper waits for; None where `LogReader.iterate` returned it.
     """
 
     transaction: str
@@ -134,6 +144,8 @@ class TransactionSummary(msgspec.Struct, frozen=True):
     attempts: int
     parked: bool
     parked_steps: list[Parked] = []
+    sleeping: bool = False
+    wait: FlowWait | None = None
 
 
 class Waiting(NamedTuple):
@@ -151,13 +163,14 @@ class Backlog(NamedTuple):
     """What is open in a log.
 
     Attributes:
-        open: transactions that have not ended.
+        open: transactions that have not ended, without sleepers.
         overdue: those undecided and not parked more than `OVERDUE_MS` after their deadline.
         unfinished: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting.
         oldest_unfinished_ms: time since the oldest decision among them.
         parked: number of parked steps by (service, code).
         parked_more: whether there are more parked transactions than were counted.
         waiting: the steps that wait on `NotYet`, those that have waited longest first.
+        sleepers: number of sleeping flows by (saga, version).
     """
 
     open: int = 0
@@ -167,6 +180,7 @@ class Backlog(NamedTuple):
     parked: Mapping[tuple[str, str], int] = {}
     parked_more: bool = False
     waiting: Sequence[Waiting] = ()
+    sleepers: Mapping[tuple[str, int], int] = {}
 
 
 NO_BACKLOG = Backlog()
@@ -193,7 +207,7 @@ def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
         sources.append(_parked_rows(sql, query, []))
     newest = merge(*sources, key=_id, reverse=True)
     rows = islice((next(same) for _, same in groupby(newest, _id)), query.limit)
-    return [summary_of(row, _parked_of(sql, row)) for row in rows]
+    return [_details(sql, row) for row in rows]
 
 
 def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> TransactionSummary | None:
@@ -205,10 +219,10 @@ def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> Transact
     only: Conditions = [("txn = ?", [transaction])]
     for conditions in _alternatives(sql, query):
         for row in _rows(sql, conditions + _between(*_bounds(query)) + only, 1):
-            return summary_of(row, _parked_of(sql, row))
+            return _details(sql, row)
     if query.parked is not False and (query.code or query.service):
         for row in _parked_rows(sql, query, only):
-            return summary_of(row, _parked_of(sql, row))
+            return _details(sql, row)
     return None
 
 
@@ -272,6 +286,7 @@ def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
         by_cause,
         len(parked) > PARKED_MAX,
         _by_step([record for records in waits.values() for record in records]),
+        count_sleepers(sql),
     )
 
 
@@ -324,9 +339,16 @@ def names_seen(sql: Sql, kind: str) -> list[str]:
     return [term.removeprefix(f"{kind} ") for term in index_terms(sql, f"{kind} ", f"{kind}!")]
 
 
-def summary_of(row: Row, parked: list[Parked] | None = None) -> TransactionSummary:
-    """Convert a row of `COLUMNS`."""
-    return TransactionSummary(*(*row[:4], NAMES[row[4]], *row[5:-1], row[-1] > 0, parked or []))
+def summary_of(row: Row) -> TransactionSummary:
+    """Convert a row of `COLUMNS`, without its parked steps and its wait."""
+    fields = (*row[:4], NAMES[row[4]], *row[5:-2], row[-1] > 0, [], row[-2] == ASLEEP)
+    return TransactionSummary(*fields)
+
+
+def _details(sql: Snapshot, row: Row) -> TransactionSummary:
+    summary = summary_of(row)
+    wait = load_wait(sql, summary.transaction) if summary.sleeping else None
+    return msgspec.structs.replace(summary, parked_steps=_parked_of(sql, row), wait=wait)
 
 
 def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
@@ -392,7 +414,7 @@ def _between(oldest: str, below: str) -> Conditions:
 
 def _index_terms(query: TransactionQuery) -> list[str]:
     """The query's terms in the time index; none where another index finds few transactions."""
-    if query.key or query.business_key or query.parked or query.state in _OPEN_STATES:
+    if query.key or query.business_key or query.parked or _is_unfinished(query):
         return []
     terms = [
         term(getattr(query, name)) for name, term in _INDEX_TERMS.items() if getattr(query, name)
@@ -402,16 +424,29 @@ def _index_terms(query: TransactionQuery) -> list[str]:
 
 def _alternatives(sql: Snapshot, query: TransactionQuery) -> list[Conditions]:
     """The query's conditions, once for each index that finds some of its rows."""
-    conditions = _conditions(query)
+    found = [_conditions(query) + part for part in _parts(query)]
     if not query.key:
-        return [conditions]
+        return found
     keys = _spellings(query.key)
     bound = bound_to(sql, keys)
     return [
         [*conditions, one]
+        for conditions in found
         for key in keys
         for one in ((_BUSINESS_KEY, [key]), ("txn = ?", [bound.get(key, "")]))
     ]
+
+
+def _is_unfinished(query: TransactionQuery) -> bool:
+    return bool(query.sleeping) or query.state in _OPEN_STATES
+
+
+def _parts(query: TransactionQuery) -> list[Conditions]:
+    """Conditions that separate sleepers from other transactions, where that lets an index work."""
+    if not _is_unfinished(query):
+        return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
+    texts = {None: (_AWAKE, _SLEEPING), False: (_AWAKE,), True: (_SLEEPING,)}[query.sleeping]
+    return [[(text, [])] for text in texts]
 
 
 def _parked_rows(sql: Snapshot, query: TransactionQuery, only: Conditions) -> Iterator[Row]:
@@ -436,21 +471,15 @@ def _conditions(query: TransactionQuery) -> Conditions:
     ]
     if query.parked is not None:
         conditions.append(("parked > 0" if query.parked else "parked = 0", []))
-    if query.state:
-        conditions += [(text, []) for text in _state_conditions(query.state)]
+    if query.state and query.state != "open":
+        conditions.append((_state_condition(query.state), []))
     return conditions
 
 
-def _state_conditions(state: str) -> list[str]:
-    if state == "open":
-        return ["ended_sequence = 0"]
+def _state_condition(state: str) -> str:
     if state not in STATES:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
             f"state must be one of {', '.join(STATES)}, open; got {state!r}",
         )
-    conditions = [f"state = {STATES[state].value}"]
-    if state in _OPEN_STATES:
-        # It adds nothing to the state, but lets SQLite use the index of open transactions.
-        conditions.append("ended_sequence = 0")
-    return conditions
+    return f"state = {STATES[state].value}"

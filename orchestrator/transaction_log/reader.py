@@ -20,10 +20,13 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.log_rows import (
     StoredAct,
     bound_to,
+    count_sleepers,
     decode_record,
+    flow_rows,
     load_pauses,
     load_stored,
     parking_rows,
+    sleepers_of,
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
@@ -52,6 +55,8 @@ __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"
 # Another process writes the log, so there is no event to wait for.
 POLL_S = 0.1
 FINISHED_POLL_S = 0.05
+# The records of one flow may have 16 MiB
+_FLOWS_AT_ONCE = 16
 
 
 class StoredRecord(msgspec.Struct, frozen=True):
@@ -143,7 +148,7 @@ class LogReader:
 
     def history(self, transaction: str) -> list[StoredRecord]:
         """All records of a transaction, in the order in which they became durable."""
-        rows = parking_rows(self._sql, transaction)
+        rows = parking_rows(self._sql, transaction) + flow_rows(self._sql, [transaction])
         rows += self._sql.rows(
             "SELECT r.sequence, r.data FROM transactions t JOIN records r "
             "ON r.sequence IN (t.begun_sequence, t.decided_sequence, t.ended_sequence) "
@@ -239,8 +244,19 @@ class LogReader:
         return counts_of(self._sql)
 
     def open_count(self) -> int:
-        """How many transactions have not ended; it reads only those."""
+        """How many transactions have not ended, without sleepers; it reads only those."""
         return int(self._sql.value("SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0"))
+
+    def sleeper_counts(self) -> dict[tuple[str, int], int]:
+        """The number of sleeping flows by saga and version."""
+        return count_sleepers(self._sql)
+
+    def sleepers(self, saga: str, version: int, limit: int) -> Iterator[StoredTransaction]:
+        """The oldest sleepers of one version, with their records, by id."""
+        ids = sleepers_of(self._sql, saga, version, limit)
+        for start in range(0, len(ids), _FLOWS_AT_ONCE):
+            chunk = load_stored(self._sql, ids[start : start + _FLOWS_AT_ONCE])
+            yield from sorted(chunk, key=lambda one: one.begun.transaction)
 
     def backlog(self, now_ms: int) -> Backlog:
         """Count the open transactions, and those that are late.
@@ -328,7 +344,7 @@ class LogFollower:
 
 
 def wait_until_finished(place: Place, limit_s: float, *, since_ms: int = 0) -> bool:
-    """Wait until no transaction is open except parked ones.
+    """Wait until no transaction is open except parked ones and sleepers.
 
     Args:
         place: of the deployment.
@@ -339,7 +355,9 @@ def wait_until_finished(place: Place, limit_s: float, *, since_ms: int = 0) -> b
         Whether all have ended; False after `limit_s`.
     """
     until_s = time.monotonic() + limit_s
-    query = TransactionQuery(state="open", parked=False, since_ms=since_ms or None, limit=1)
+    query = TransactionQuery(
+        state="open", parked=False, sleeping=False, since_ms=since_ms or None, limit=1
+    )
     # Never set: it only waits.
     pause = threading.Event()
     while True:

@@ -12,17 +12,25 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.ids import epoch_of
-from raytx.orchestrator.core.messages import SCHEMA_VERSION, ActKind
+from raytx.orchestrator.core.messages import SCHEMA_VERSION, ActKind, Committing, Position
 from raytx.orchestrator.core.records import (
+    WAKE_CANCELLED,
+    WAKE_SIGNALLED,
     Act,
     AppendReply,
     AppendRequest,
     Begun,
     CancelledKey,
+    Decision,
+    DueRequest,
+    DueSleeper,
     Pause,
     Pauses,
+    Signalled,
+    Staged,
     TakeReply,
     TakeRequest,
+    Woken,
     encode,
 )
 from raytx.orchestrator.storage.log_rows import TimeIndex
@@ -47,6 +55,10 @@ T = TypeVar("T")
 
 # Operator actions are kept for more than a year.
 ACTS_KEPT_MS = 400 * 24 * 3_600_000
+# Cancelled sleepers in one answer; the shard gets the others when it asks again
+CANCELLED_DUE_MAX = 1_024
+# The records whose rules may need more of an open transaction than memory has
+_READ_TABLES = frozenset({Act, Staged, Woken, Signalled})
 _NO_SHARD = ShardProgress("", "", 0, 0)
 
 
@@ -76,6 +88,8 @@ class LogStore:
         self._memory: LogMemory
         self._watermark: Watermark
         self._last_record = 0
+        # No sleeper is due before this time; None: there are none
+        self._first_wake_ms: int | None = None
         try:
             self._load()
         except BaseException:
@@ -89,7 +103,7 @@ class LogStore:
 
     @property
     def open_count(self) -> int:
-        """How many transactions have not ended."""
+        """How many transactions have not ended, without sleepers."""
         return len(self._open)
 
     @property
@@ -151,6 +165,34 @@ class LogStore:
         if request.deployment_run != self._run:
             return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
         return self._on_reserved_space(lambda: self._take(request, now_ms))
+
+    def may_be_due(self, now_ms: int) -> bool:
+        """False if `due` would find nothing; safe to call from any thread."""
+        first_ms = self._first_wake_ms
+        return first_ms is not None and first_ms <= now_ms
+
+    def due(self, request: DueRequest) -> list[DueSleeper]:
+        """The sleepers to wake: the cancelled ones, then those with an event, then by timeout."""
+        tables, partitions = self.tables, request.partitions
+        self._first_wake_ms = tables.first_wake_ms()
+        rows = tables.due(partitions, WAKE_CANCELLED, WAKE_CANCELLED, CANCELLED_DUE_MAX)
+        if request.limit > 0:
+            rows += tables.due(partitions, WAKE_SIGNALLED, request.now_ms, request.limit)
+        return [DueSleeper(*row) for row in rows]
+
+    def position(self) -> Position:
+        """The newest position, with the commits that some ledger may not have applied yet.
+
+        Raises:
+            SupersededError: a successor may have stored later decisions.
+        """
+        self.tables.confirm()
+        committing = [
+            Committing(txn, one.decided.execution, one.decided.commits)
+            for txn, one in sorted((self._open | self._unsettled).items())
+            if one.decided is not None and one.decided.decision is Decision.COMMIT
+        ]
+        return Position(self._last_record, self.tables.history, committing)
 
     def register_store(self, name: str, uuid: str, sequence: int) -> str:
         """Store how many commits a service's database has.
@@ -220,6 +262,8 @@ class LogStore:
             batch.finish()
             self._save_sequences(requests, changes)
         self._last_record = batch.last_record
+        if changes.slept or changes.due:
+            self._note_wakes([row[-1] for row in changes.slept] + [row[0] for row in changes.due])
         return [
             AppendReply(
                 SCHEMA_VERSION,
@@ -228,9 +272,14 @@ class LogStore:
                 self._watermark.exempt,
                 answers is None,
                 self._memory.pauses.version,
+                self._last_record,
             )
             for answers in results
         ]
+
+    def _note_wakes(self, times_ms: list[int]) -> None:
+        if self._first_wake_ms is None or min(times_ms) < self._first_wake_ms:
+            self._first_wake_ms = min(times_ms)
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
         with self._turn() as changes:
@@ -266,6 +315,8 @@ class LogStore:
             restarts,
             self._watermark.exempt,
             self._memory.pauses,
+            self._last_record,
+            self.tables.history,
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
@@ -317,6 +368,7 @@ class LogStore:
         self._memory = memory = self.tables.recover()
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_record = self.tables.meta("last_record")
+        self._first_wake_ms = self.tables.first_wake_ms()
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
 
@@ -363,17 +415,21 @@ class LogStore:
 
     def _look_up(self, requests: Sequence[AppendRequest]) -> Known:
         """Read all that the rules may ask for; usually only that no key is bound."""
-        keys, closed, acted_on = [], set(), set()
+        keys, named, acted_on = [], set(), set()
         for record in [item.record for request in requests for item in request.records]:
             if isinstance(record, (Begun, CancelledKey)):
                 keys.append(record.key)
                 continue
             if record.transaction not in self._open:
-                closed.add(record.transaction)
+                named.add(record.transaction)
+            if type(record) not in _READ_TABLES:
+                continue
             if type(record) is Act:
                 acted_on.add(record.transaction)
+            elif not isinstance(record, Staged) or record.wait is not None:
+                named.add(record.transaction)
         bound = self.tables.bound_to(keys) if keys else {}
-        wanted = sorted(closed.union(bound.values()))
+        wanted = sorted(named.union(bound.values()))
         stored = self.tables.stored(wanted) if wanted else []
         acts = self.tables.acts_of(sorted(acted_on)) if acted_on else []
         return Known(bound, {one.begun.transaction: one for one in stored}, acts)

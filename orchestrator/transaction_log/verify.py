@@ -8,6 +8,7 @@ there must belong to a known transaction.
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -15,6 +16,8 @@ import msgspec
 
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import (
+    WAKE_CANCELLED,
+    WAKE_SIGNALLED,
     Act,
     Begun,
     Decided,
@@ -23,10 +26,19 @@ from raytx.orchestrator.core.records import (
     Parked,
     Record,
     Resolved,
+    Signalled,
+    Staged,
     State,
+    Woken,
 )
-from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key, is_whole, stored_act
-from raytx.orchestrator.storage.tables import Snapshot
+from raytx.orchestrator.storage.log_rows import (
+    FLOW_KINDS,
+    decode_record,
+    digest_of_key,
+    is_whole,
+    stored_act,
+)
+from raytx.orchestrator.storage.tables import ASLEEP, Snapshot
 
 PROBLEMS_MAX = 100
 _CHUNK = 1_000
@@ -60,14 +72,12 @@ class _Verification:
         self._found: list[str] = []
         # By sequence of a Resolved record: the transaction and the step that it resolves.
         self._resolved: dict[int, tuple[str, str]] = {}
-        self._counts: dict[type, int] = {
-            Begun: 0,
-            Decided: 0,
-            Ended: 0,
-            Parked: 0,
-            Resolved: 0,
-            Act: 0,
-        }
+        self._counts: Counter[type] = Counter()
+        self._sleepers = 0
+        # For the flows of the present chunk: their indexed records' kinds by sequence, and the
+        # sleepers' (stage, sequence, wake_ms)
+        self._kinds: dict[str, dict[int, int]] = {}
+        self._waits: dict[str, tuple[Any, ...]] = {}
 
     def run(self) -> list[str]:
         expected = self._base
@@ -117,6 +127,7 @@ class _Verification:
             )
         }
         keys = self._keys([record.key for _, record in records if isinstance(record, Begun)])
+        self._read_flows(list({one.transaction for _, one in records if type(one) in FLOW_KINDS}))
         for sequence, record in records:
             row = rows.get(record.transaction)
             if row is not None:
@@ -126,6 +137,14 @@ class _Verification:
                     f"record {sequence} ({_kind(record)}) is of {record.transaction}, which was "
                     "never begun"
                 )
+
+    def _read_flows(self, ids: list[str]) -> None:
+        self._kinds = defaultdict(dict)
+        query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"
+        for txn, sequence, kind in self._sql.rows_in(query, ids):
+            self._kinds[txn][sequence] = kind
+        query = "SELECT txn, stage, sequence, wake_ms FROM sleepers WHERE txn IN"
+        self._waits = {row[0]: row[1:] for row in self._sql.rows_in(query, ids)}
 
     def _keys(self, keys: list[str]) -> dict[bytes, int]:
         return dict(
@@ -148,11 +167,42 @@ class _Verification:
         elif isinstance(record, Resolved):
             self._resolved[sequence] = (record.transaction, record.step)
             problem = _check_resolved(sequence, record, row)
+        elif isinstance(record, (Staged, Woken, Signalled)):
+            problem = self._check_flow_record(sequence, record, row)
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
             problem = "it comes before its Begun"
         if problem:
             self._report(f"record {sequence} ({_kind(record)}) of {record.transaction}: {problem}")
         self._counts[type(record)] += 1
+
+    def _check_flow_record(
+        self, sequence: int, record: Staged | Woken | Signalled, row: _Row
+    ) -> str:
+        kinds = self._kinds[row.txn]
+        if kinds.get(sequence) != FLOW_KINDS[type(record)]:
+            return "the index of flow records does not have it"
+        if not isinstance(record, Woken) and 0 < row.decided_sequence < sequence:
+            return "it comes after the decision"
+        if not isinstance(record, Staged):
+            return ""
+        before = sum(at < sequence and kind == kinds[sequence] for at, kind in kinds.items())
+        if record.number != before:
+            return f"it has number {record.number}, but follows {before} stages"
+        is_woken = any(at > sequence and kind == FLOW_KINDS[Woken] for at, kind in kinds.items())
+        if record.wait is None or is_woken or row.ended_sequence > 0:
+            return ""
+        return self._check_sleeper(sequence, record, record.wait.until_ms, row)
+
+    def _check_sleeper(self, sequence: int, record: Staged, until_ms: int, row: _Row) -> str:
+        self._sleepers += 1
+        wakes_ms = (WAKE_SIGNALLED, until_ms)
+        expected = [
+            (record.number, sequence, wake_ms)
+            for wake_ms in ((WAKE_CANCELLED,) if row.decided_sequence else wakes_ms)
+        ]
+        if row.ended_sequence != ASLEEP or self._waits.get(row.txn) not in expected:
+            return "the index of sleepers does not have its wait"
+        return ""
 
     def _check_counts(self) -> None:
         """Compare counts: every record has exactly one index row, so one row more has no record."""
@@ -161,6 +211,7 @@ class _Verification:
             ((Decided,), "SELECT COUNT(*) FROM transactions WHERE decided_sequence > 0"),
             ((Ended,), "SELECT COUNT(*) FROM transactions WHERE ended_sequence > 0"),
             ((Parked, Resolved, Act), "SELECT COUNT(*) FROM parkings"),
+            ((Staged, Woken, Signalled), "SELECT COUNT(*) FROM flow_records"),
         ):
             rows = self._sql.value(query)
             held = sum(self._counts[kind] for kind in kinds)
@@ -168,6 +219,10 @@ class _Verification:
                 self._report(
                     f"the index has {rows} {kinds[0].__name__} records, the log holds {held}"
                 )
+        for table in ("sleepers", "transactions WHERE ended_sequence < 0"):
+            rows = self._sql.value(f"SELECT COUNT(*) FROM {table}")  # noqa: S608 - constants
+            if rows != self._sleepers:
+                self._report(f"the index has {rows} sleepers, the log holds {self._sleepers}")
         for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):
             if self._resolved.get(sequence) != (txn, step):
                 self._report(
@@ -210,7 +265,7 @@ def _check_decided(sequence: int, record: Decided, row: _Row) -> str:
         return f"a second decision, the index names record {row.decided_sequence}"
     if not row.begun_sequence < sequence:
         return "it comes before its Begun"
-    expected = (_FINAL if row.ended_sequence else _DECIDED)[record.decision]
+    expected = (_FINAL if row.ended_sequence > 0 else _DECIDED)[record.decision]
     if row.state != expected or (record.decision is Decision.ABORT and row.code != record.code):
         return (
             f"the index says {State(row.state).name} {row.code}, not {expected.name} {record.code}"

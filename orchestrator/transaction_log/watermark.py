@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
 
 WATERMARK_EVERY_MS: Final = 1_000
+ENDED_EXEMPT_MAX: Final = 100
 _STATE: Final = "retention"
 
 
@@ -36,7 +37,7 @@ class _State(msgspec.Struct, array_like=True):
         previous_ms: the present time by the lowest reading of the previous period, Unix ms.
         current_ms: the same of the current period; None before the first reading.
         period_ms: how long the log has run in the current period.
-        ended: exempt transactions that have ended since the watermark last rose.
+        ended: exempt transactions that have ended or fallen asleep since the watermark last rose.
     """
 
     previous_ms: int
@@ -84,10 +85,13 @@ class Watermark:
         self._due_ms, self._has_changed = now_ms + WATERMARK_EVERY_MS, True
         candidate = self._lowest_time_ms(now_ms) - self._retention_ms
         holding = min(
-            (txn for txn, transaction in self._open.items() if not transaction.parked), default=None
+            (txn for txn, one in self._open.items() if not (one.parked or one.has_slept)),
+            default=None,
         )
         if holding is not None:
-            candidate = min(candidate, began_ms_of(holding))
+            # Only a rise shortens the exempt list, which every woken flow may lengthen
+            forced_ms = self.ms + (len(self._state.ended) > ENDED_EXEMPT_MAX)
+            candidate = min(candidate, max(began_ms_of(holding), forced_ms))
         if candidate > self.ms:
             self.ms, self._has_risen = candidate, True
 
@@ -103,8 +107,9 @@ class Watermark:
             ]
             if ended != state.ended:
                 state.ended, self._has_changed = ended, True
-        # A shard whose clock is behind may begin a transaction with an id below the watermark.
-        if self._has_risen or (changes.begun and min(changes.begun)[0] < oldest_id(self.ms)):
+        # A woken flow may be below the watermark, and so may a new id if a shard's clock is behind
+        opened = changes.begun + changes.woken
+        if self._has_risen or (opened and min(opened)[0] < oldest_id(self.ms)):
             self.exempt = self._exempt_below()
         if self._has_changed:
             changes.meta.append((_STATE, msgspec.msgpack.encode(state)))
@@ -126,7 +131,7 @@ class Watermark:
 
     def _exempt_below(self) -> list[str]:
         oldest = oldest_id(self.ms)
-        held = (*self._open, *self._unsettled, *self._state.ended)
+        held = {*self._open, *self._unsettled, *self._state.ended}
         return sorted(txn for txn in held if txn < oldest)
 
 

@@ -30,7 +30,7 @@ RUNS = [
 @pytest.mark.parametrize(("name", "seed"), RUNS)
 def test_the_log_answers_like_its_model(engine, name, seed) -> None:
     seen = run_log(engine(name), seed).seen
-    assert seen.keys() == {*AppendStatus.__members__, "dropped", "purged"} - {"FULL"}
+    assert seen.keys() == {*AppendStatus.__members__, "dropped", "purged"} - {"FULL", "TOO_LARGE"}
 
 
 @pytest.mark.parametrize(("name", "seed"), RUNS)
@@ -153,13 +153,14 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     queries = [
         TransactionQuery(**{one: rng.choice(choices[one]) for one in some}) for some in fields
     ]
-    plain = "iterate pauses resolved records renew epochs verify counts open_count"
+    plain = "iterate pauses resolved records renew epochs verify counts open_count sleeper_counts"
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],
         "named": [*zip(texts)],
         "identify": [*zip(texts)],
         "names": [("saga",), ("code",), ("service",)],
+        "sleepers": [(saga, 1, limit) for saga in SAGAS for limit in (1, 99)],
         "stored": [*zip(ids)],
         "history": [*zip(ids)],
         "by_key": [*zip(keys)],

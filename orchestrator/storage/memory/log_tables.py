@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import oldest_id, partition_of
-from raytx.orchestrator.core.records import Act, Parked, Pause, Pauses, State, StoredTransaction
+from raytx.orchestrator.core.ids import oldest_id
+from raytx.orchestrator.core.records import (
+    Act,
+    FlowRecords,
+    Parked,
+    Pause,
+    Pauses,
+    State,
+    StoredTransaction,
+)
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
 from raytx.orchestrator.storage.tables import (
@@ -32,6 +40,7 @@ class LogContents(Contents):
     Attributes:
         transactions: by id, in the order in which they began.
         keys: the id of a transaction by the digest of its key.
+        sleepers: rows as `SLEEPER_COLUMNS`, by id.
         acts: by number.
         paused: by saga and service.
         owners, shards, stores: rows as in `LogChanges`, by their first column.
@@ -42,6 +51,7 @@ class LogContents(Contents):
         self.meta.update(last_record=0, watermark_ms=0, pauses_version=0)
         self.transactions: dict[str, StoredTransaction] = {}
         self.keys: dict[bytes, str] = {}
+        self.sleepers: dict[str, Columns] = {}
         self.acts: dict[int, StoredAct] = {}
         self.paused: dict[Columns, Pause] = {}
         self.owners: dict[int, Columns] = {}
@@ -61,7 +71,7 @@ class LogContents(Contents):
         return self.transactions.get(self.keys.get(digest_of_key(key), ""))
 
     def held(self) -> dict[str, StoredTransaction]:
-        """The transactions that are open or unsettled, by id."""
+        """The transactions that are open, asleep or unsettled, by id."""
         return {txn: one for txn, one in self.transactions.items() if _is_held(one)}
 
     def expired(self, watermark_ms: int) -> list[str]:
@@ -75,11 +85,7 @@ class LogContents(Contents):
 
     def opened(self, txn: str) -> OpenTransaction:
         """A transaction as the log's owner keeps it."""
-        stored = self.transactions[txn]
-        found = OpenTransaction(partition_of(txn), self._last_sequences[txn])
-        found.decided, found.recoveries = stored.decided, stored.recoveries
-        found.parked = {one.step: one for one in stored.parked}
-        found.resolved = {one.step: one for one in stored.resolved} or None
+        found = OpenTransaction.of(self.transactions[txn], self._last_sequences[txn])
         found.taken_sequence = self._taken_sequences.get(txn, 0)
         return found
 
@@ -117,15 +123,34 @@ class LogContents(Contents):
             records[sequence] = decode_record(bytes(data)).record
             self._last_sequences[txn] = sequence
         for txn, *_, sequence in changes.begun:
-            self.transactions[txn] = StoredTransaction(records[sequence], State.PREPARING)
+            flow = FlowRecords() if records[sequence].is_flow else None
+            self.transactions[txn] = StoredTransaction(
+                records[sequence], State.PREPARING, flow=flow
+            )
         for digest, _, txn in changes.keys:
             self.keys[bytes(digest)] = txn
         for state, sequence, *_, txn in changes.committed + changes.aborted:
             self._update(txn, state=_STATES[state], decided=records[sequence])
         if changes.parkings:
             self._write_steps(changes, records)
+        self._write_flows(changes, records)
         for state, _, ended_ms, txn in changes.ended:
             self._update(txn, state=_STATES[state], ended_ms=ended_ms, parked=[], waits=[])
+
+    def _write_flows(self, changes: LogChanges, records: Mapping[int, Any]) -> None:
+        for txn, sequence, _ in changes.flow_records:
+            if flow := self.transactions[txn].flow:
+                self._update(txn, flow=flow.extended([records[sequence]]))
+        for (txn,) in changes.woken:
+            self.sleepers.pop(txn, None)
+        for row in changes.slept:
+            self.sleepers[row[0]] = row
+        for wake_ms, txn in changes.due:
+            self.sleepers[txn] = (*self.sleepers[txn][:-1], wake_ms)
+        for *_, txn in changes.flow_states + changes.due:
+            if flow := self.transactions[txn].flow:
+                wake_ms = self.sleepers[txn][-1] if txn in self.sleepers else None
+                self._update(txn, flow=replace(flow, wake_ms=wake_ms))
 
     def _write_steps(self, changes: LogChanges, records: Mapping[int, Any]) -> None:
         for txn, sequence in changes.parkings:
@@ -157,7 +182,7 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
 
     def recover(self) -> LogMemory:
         contents = self.contents
-        held = sorted(contents.held().items())
+        held = sorted(item for item in contents.held().items() if item[0] not in contents.sleepers)
         return LogMemory(
             {txn: contents.opened(txn) for txn, one in held if not one.ended_ms},
             {txn: contents.opened(txn) for txn, one in held if one.ended_ms},
@@ -176,6 +201,19 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         known = self.contents.transactions
         return [known[txn] for txn in transactions if txn in known]
+
+    def due(
+        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
+    ) -> list[Columns]:
+        found = sorted(
+            (wake_ms, txn, stage)
+            for txn, partition, _, _, stage, _, wake_ms in self.contents.sleepers.values()
+            if partition in partitions and first_ms <= wake_ms <= last_ms
+        )
+        return [row[1:] for row in found[:limit]]
+
+    def first_wake_ms(self) -> int | None:
+        return min((row[-1] for row in self.contents.sleepers.values()), default=None)
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         return [

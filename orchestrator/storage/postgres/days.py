@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 DAY_MS: Final = 86_400_000
 # A day has a whole number of the time index's buckets
 _BUCKETS_A_DAY: Final = DAY_MS // 256
+# Examining a day reads all its kept rows, of which sleeping flows can leave very many
+_PAUSE_MS_PER_1000_KEPT: Final = 30_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
 
 
@@ -47,6 +49,13 @@ class Rewrites:
     def __init__(self) -> None:
         # The watermark at the last rewrite by this process, by day
         self._last_ms: dict[int, int] = {}
+        # The watermark from which a day with many kept rows is examined again
+        self._next_ms: dict[int, int] = {}
+
+    def candidates(self, days: Iterable[int], watermark_ms: int) -> list[int]:
+        """The expired days to examine now."""
+        days = expired(days, watermark_ms)
+        return [day for day in days if self._next_ms.get(day, 0) <= watermark_ms]
 
     def is_due(
         self,
@@ -60,9 +69,10 @@ class Rewrites:
         if not kept:
             self._last_ms.pop(day, None)
             return True
+        self._next_ms[day] = watermark_ms + len(kept) // 1_000 * _PAUSE_MS_PER_1000_KEPT
         is_recent = watermark_ms < self._last_ms.get(day, 0) + DAY_MS
         if not connection.rows(
-            f"SELECT txn FROM {partition} WHERE txn <> ALL(?::text[]) "
+            f"SELECT txn FROM {partition} WHERE txn NOT IN (SELECT unnest(?::text[])) "
             "ORDER BY txn OFFSET ? LIMIT 1",
             [array("text", kept), len(kept) - 1 if is_recent else 0],
         ):
@@ -136,7 +146,10 @@ def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[
 def unless_read(connection: Connection) -> Iterator[None]:
     """Undo the block where a reader holds a table for long: turns must not wait for an audit."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
-        connection.script("SET LOCAL lock_timeout = '200ms'")
+        # Only a custom plan can hash a large array of values
+        connection.script(
+            "SET LOCAL lock_timeout = '200ms'; SET LOCAL plan_cache_mode = force_custom_plan"
+        )
         yield
 
 

@@ -7,14 +7,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, digest_of_key
+from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, digest_of_key, other_sequences
 from raytx.orchestrator.storage.postgres.connection import Connection, array
 from raytx.orchestrator.storage.postgres.days import (
     Kept,
     bounds_of,
     days_of,
     drop_day,
-    expired,
     suffix_of,
     unless_read,
 )
@@ -29,10 +28,11 @@ from raytx.orchestrator.storage.postgres.turn_function import (
     upsert,
 )
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, UNSETTLED, SqlLogTables
-from raytx.orchestrator.storage.tables import CUTS, LogChanges
+from raytx.orchestrator.storage.tables import CUTS, FLOW_RECORD_COLUMNS, SLEEPER_COLUMNS, LogChanges
 
 CUTS_MAX = 1_000
 _DECIDED = "state, decided_sequence, decided_ms, attempts"
+_SLEEPERS = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
 _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 
 
@@ -50,6 +50,11 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         "committed": update("transactions", _DECIDED, "txn"),
         "aborted": update("transactions", f"{_DECIDED}, code, message, service, step", "txn"),
         "parked": update("transactions", "parked", "txn"),
+        "flow_records": insert("flow_records", FLOW_RECORD_COLUMNS),
+        "woken": delete("sleepers", "txn"),
+        "slept": insert("sleepers", SLEEPER_COLUMNS),
+        "due": update("sleepers", "wake_ms", "txn"),
+        "flow_states": update("transactions", "ended_sequence, deadline_ms", "txn"),
         "ended": update("transactions", "state, ended_sequence, ended_ms", "txn"),
         "recovered": update("transactions", "recoveries, taken_sequence", "txn"),
         "parkings": insert("parkings", "txn, sequence"),
@@ -79,7 +84,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             connection.rows(FORGET_ACTS, [acts_before_ms, limit])
             with unless_read(connection):
                 # One day a turn, so that appends wait for no more
-                for day in expired(self._days, watermark_ms):
+                for day in self._rewrites.candidates(self._days, watermark_ms):
                     if self._drop(connection, day, watermark_ms):
                         dropped.add(day)
                         break
@@ -90,6 +95,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
     def _check(self) -> None:
         self._check_tail()
         self.loss_epoch = floor_of_last_loss(self)
+        self.history = str(self._history)
 
     def _days_of(self, changes: LogChanges) -> set[int]:
         return days_of(row[0] for row in changes.begun)
@@ -103,14 +109,15 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         rows = connection.rows(
             f"{_KEPT} {partition} WHERE ended_sequence = 0 "
             f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({UNSETTLED})) "
+            f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({_SLEEPERS})) "
             f"UNION {_KEPT} {partition} WHERE ended_ms - began_ms > {LATE_MS} AND ended_ms >= ?",
-            [watermark_ms],
+            [*bounds_of(day), watermark_ms],
         )
         ids = [row[0] for row in rows]
         if not self._rewrites.is_due(connection, partition, ids, day, watermark_ms):
             return False
         others, values = (
-            "txn >= ? AND txn < ? AND txn <> ALL(?::text[])",
+            "txn >= ? AND txn < ? AND txn NOT IN (SELECT unnest(?::text[]))",
             [*bounds_of(day), array("text", ids)],
         )
         # Below the base, records may have gaps
@@ -121,16 +128,13 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         write_meta(connection, self._store, "base_sequence", base)
         for table in ("parkings", "resolutions"):
             connection.rows(f"DELETE FROM {table} WHERE {others}", values)
-        sequences = [one for row in rows for one in row[2:]]
-        sequences += [
-            one for (one,) in connection.rows_in("SELECT sequence FROM parkings WHERE txn IN", ids)
-        ]
+        sequences = [one for row in rows for one in row[2:]] + other_sequences(connection, ids)
         kept = {
             "transactions": Kept("txn", "text", ids),
             "flow_records": Kept("txn", "text", ids),
             "records": Kept("sequence", "bigint", sequences),
             "keys": Kept("digest", "bytea", [digest_of_key(row[1]) for row in rows]),
-            "facets": Kept("stretch", "text", [txn[:BUCKET_DIGITS] for txn in ids]),
+            "facets": Kept("stretch", "text", list({txn[:BUCKET_DIGITS] for txn in ids})),
         }
         drop_day(connection, self._store, day, kept)
         return True

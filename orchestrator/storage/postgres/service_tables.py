@@ -8,14 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import ClassVar
 
 from raytx.orchestrator.storage.postgres.connection import Connection
-from raytx.orchestrator.storage.postgres.days import (
-    Kept,
-    days_of,
-    drop_day,
-    expired,
-    suffix_of,
-    unless_read,
-)
+from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
 from raytx.orchestrator.storage.postgres.schema import write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.postgres.turn_function import (
@@ -73,7 +66,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         # Only now the watermark is durable, which refuses messages for the rows that go
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
             self._purged_ms = self._watermark_ms
-            if expired(self._days, self._watermark_ms):
+            if self._rewrites.candidates(self._days, self._watermark_ms):
                 self._maintain(self._drop_expired)
 
     def rollback(self) -> None:
@@ -87,7 +80,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
     def _drop_expired(self, connection: Connection) -> None:
         (ledger,) = self._store.by_day
         with unless_read(connection):
-            for day in expired(self._days, self._watermark_ms):
+            for day in self._rewrites.candidates(self._days, self._watermark_ms):
                 partition = ledger + suffix_of(connection, self._store, day)
                 query = f"SELECT txn, step FROM {partition} WHERE"
                 rows = connection.rows(f"{query} state IN {OPEN_STATES}")

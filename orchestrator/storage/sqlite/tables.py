@@ -20,6 +20,7 @@ from raytx.orchestrator.storage.log_rows import (
     decode_record,
     digest_of_key,
     index_terms,
+    other_sequences,
 )
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables, SqlServiceTables
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, refuse_damaged, refused
@@ -244,6 +245,11 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         "committed": f"{_DECIDE} WHERE txn = ?",
         "aborted": f"{_DECIDE}, code = ?, message = ?, service = ?, step = ? WHERE txn = ?",
         "parked": "UPDATE transactions SET parked = ? WHERE txn = ?",
+        "flow_records": "INSERT OR FAIL INTO flow_records VALUES (?, ?, ?)",
+        "woken": "DELETE FROM sleepers WHERE txn = ?",
+        "slept": "INSERT OR FAIL INTO sleepers VALUES (?, ?, ?, ?, ?, ?, ?)",
+        "due": "UPDATE sleepers SET wake_ms = ? WHERE txn = ?",
+        "flow_states": "UPDATE transactions SET ended_sequence = ?, deadline_ms = ? WHERE txn = ?",
         "ended": "UPDATE transactions SET state = ?, ended_sequence = ?, ended_ms = ? "
         "WHERE txn = ?",
         "recovered": "UPDATE transactions SET recoveries = ?, taken_sequence = ? WHERE txn = ?",
@@ -262,6 +268,8 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
 
     def __init__(self, path: Path, run: str, **options: Any) -> None:
         super().__init__(path, LOG_KIND, run, **options)
+        # Where the purge continues, so that it passes old sleepers once and not in every call
+        self._purged_to = ""
         with self._checking():
             self._check_tail()
 
@@ -288,24 +296,22 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         base: int = self.meta("base_sequence")
         rows = self.sql.rows(
             "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM transactions "
-            "WHERE txn < ? AND ended_sequence > 0 AND ended_ms < ? "
+            "WHERE txn > ? AND txn < ? AND ended_sequence > 0 AND ended_ms < ? "
             "AND txn NOT IN (SELECT txn FROM resolutions WHERE awaited > 0) ORDER BY txn LIMIT ?",
-            (oldest_id(watermark_ms), watermark_ms, limit),
+            (self._purged_to, oldest_id(watermark_ms), watermark_ms, limit),
         )
+        self._purged_to = rows[-1][0] if len(rows) == limit else ""
         forgotten = [(txn,) for txn, *_ in rows]
         kept = [
             (sequence,) for _, _, *sequences in rows for sequence in sequences if sequence < base
         ]
         passed = [txn for txn, _, begun_sequence, *_ in rows if begun_sequence < base]
-        kept += [
-            row
-            for row in self.sql.rows_in("SELECT sequence FROM parkings WHERE txn IN", passed)
-            if row[0] < base
-        ]
+        kept += [(sequence,) for sequence in other_sequences(self.sql, passed) if sequence < base]
         self._execute("DELETE FROM records WHERE sequence = ?", kept)
         self._execute("DELETE FROM transactions WHERE txn = ?", forgotten)
         self._forget_buckets([txn for txn, *_ in rows])
         self._execute("DELETE FROM parkings WHERE txn = ?", forgotten)
+        self._execute("DELETE FROM flow_records WHERE txn = ?", forgotten)
         self._execute("DELETE FROM resolutions WHERE txn = ?", forgotten)
         self._execute(
             "DELETE FROM keys WHERE digest = ?", [(digest_of_key(key),) for _, key, *_ in rows]

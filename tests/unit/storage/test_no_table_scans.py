@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 SMALL = {"meta", "partitions", "shards", "stores", "pauses", "resolutions", "epochs", "json_each"}
 SMALL |= {"locks", "sqlite_master"}
 OF_WHAT_IS_OPEN = {"transactions_open", "transactions_parked", "ledger_prepared", "ledger_asked"}
+OF_WHAT_IS_OPEN |= {"sleepers_version"}
 # Statements without a query plan.
 CHECKS = re.compile(r"PRAGMA|BEGIN|COMMIT|ROLLBACK|EXPLAIN|--")
 
