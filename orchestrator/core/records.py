@@ -270,6 +270,9 @@ class StoredTransaction(Wire, frozen=True):
     predates_loss: bool = False
     # Set if and only if `begun.is_flow`
     flow: FlowRecords | None = None
+    # Only in the answer to a `LoadRequest`: the log's sequence at the time, see `Position`. A
+    # fenced shard can learn its successor's decisions this way
+    stamp: int = 0
 
 
 class AppendStatus(IntEnum):

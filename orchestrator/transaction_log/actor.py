@@ -81,7 +81,8 @@ class LogProcess(Process):
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction]:
         """Read from a snapshot, which also has what a successor has written."""
         with closing(LogReader(place_at(spec.data_dir).read_log())) as reader:
-            return reader.load(request.keys, request.transactions)
+            found = reader.load(request.keys, request.transactions)
+        return [msgspec.structs.replace(one, stamp=reader.last_record) for one in found]
 
 
 class TransactionLog(Actor):
