@@ -429,3 +429,16 @@ def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
 def _log_role(actor: Mapping[str, Any]) -> str:
     """Return the role that the names of an actor's log files begin with."""
     return str(actor["name"]).removeprefix(SERVICE_ACTOR_PREFIX)
+
+
+def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """The worst circuit breaker of every service among all shards; of equals the oldest."""
+    worst: dict[str, Mapping[str, Any]] = {}
+    for status in statuses:
+        for service, report in (status.get("breakers") or {}).items():
+            worst[service] = max(worst.get(service, report), report, key=_badness)
+    return worst
+
+
+def _badness(report: Mapping[str, Any]) -> tuple[int, int]:
+    return ("closed", "half_open", "open").index(report["state"]), -report["since_ms"]

@@ -1,10 +1,19 @@
-"""Measured values as text for people, never in exponent notation."""
+"""Formats numbers, sizes, durations and times for display, never in exponent notation."""
 
 from __future__ import annotations
 
 import math
+from datetime import UTC, datetime, tzinfo
 from decimal import Decimal
+from itertools import pairwise
+from zoneinfo import ZoneInfo
 
+UNKNOWN = "-"
+_SIZES = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B"))
+_DURATIONS = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"))
+_SECOND_MS, _MINUTE_MS = 1_000, 60_000
+_WHOLE_FROM = 10
+_ZONE_LENGTH_MAX = 64
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 _SHORTENED_FROM = 10_000
 
@@ -27,3 +36,71 @@ def short_number(value: float) -> str:
         return plain_number(value)
     unit, prefix = next(one for one in _PREFIXES if abs(value) >= one[0])
     return plain_number(value / unit) + prefix
+
+
+def number(value: float | None, unit: str = "") -> str:
+    """Format a measurement with at least two significant digits; None becomes `UNKNOWN`."""
+    if value is None:
+        return UNKNOWN
+    if value == int(value) or value >= _WHOLE_FROM:
+        return f"{value:,.0f}{unit}"
+    return f"{value:.1f}{unit}" if value >= 1 else plain_number(value, 2) + unit
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def size(value: float | None) -> str:
+    if value is None:
+        return UNKNOWN
+    unit, name = next((one for one in _SIZES if value >= one[0]), _SIZES[-1])
+    return number(value / unit, f" {name}")
+
+
+def format_duration(duration_ms: float) -> str:
+    """Format a duration such as 35 ms, 2.10 s, 3m20s or 3d04h; negative where clocks differ."""
+    if duration_ms < 0:
+        return f"-{format_duration(-duration_ms)}"
+    if duration_ms < _SECOND_MS:
+        return f"{duration_ms:.0f} ms"
+    if duration_ms < _MINUTE_MS:
+        return f"{duration_ms / _SECOND_MS:.2f} s"
+    whole = int(duration_ms)
+    (unit_ms, name), (part_ms, part) = next(
+        pair for pair in pairwise(_DURATIONS) if whole >= pair[0][0]
+    )
+    return f"{whole // unit_ms}{name}{whole % unit_ms // part_ms:02d}{part}"
+
+
+def age(at_ms: int, now_ms: int) -> str:
+    """Describe a time relative to now, such as "5 s ago" or "in 2h05m"."""
+    distance_ms = abs(now_ms - at_ms)
+    if distance_ms < _SECOND_MS:
+        return "just now"
+    is_short = distance_ms < _MINUTE_MS
+    text = f"{distance_ms // _SECOND_MS} s" if is_short else format_duration(distance_ms)
+    return f"{text} ago" if at_ms < now_ms else f"in {text}"
+
+
+def zone_of(name: str) -> tzinfo:
+    """The time zone with an IANA name such as Europe/London; UTC if this machine has none."""
+    if name and len(name) <= _ZONE_LENGTH_MAX:
+        try:
+            return ZoneInfo(name)
+        except (OSError, ValueError, KeyError):
+            return UTC
+    return UTC
+
+
+def local_time(at_ms: int, zone: tzinfo, now_ms: int) -> str:
+    """A time with its zone, such as 13:05:11 CET; with the date unless it is today."""
+    at, now = (datetime.fromtimestamp(ms / 1_000, zone) for ms in (at_ms, now_ms))
+    day = "" if at.date() == now.date() else f"{at:%Y-%m-%d} "
+    return f"{day}{at:%H:%M:%S} {zone_label(at)}"
+
+
+def zone_label(at: datetime) -> str:
+    """The abbreviation of a time's zone; UTC+03 where the zone has numbers only."""
+    label = at.tzname() or ""
+    return f"UTC{label}" if label[:1] in "+-" else label

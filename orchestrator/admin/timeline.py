@@ -18,6 +18,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.number_text import format_duration
 from raytx.orchestrator.admin.reason_lines import ReasonLines
 from raytx.orchestrator.core.records import (
     Act,
@@ -66,7 +67,6 @@ BAR_MIN, BAR_MAX = 16, 64
 _OTHER_COLUMNS = 44
 # Where the longest gap is so many times the sum of all others, a true scale would show only it.
 _SKEWED = 12
-_SECOND_MS, _MINUTE_MS, _HOUR_MS, _DAY_MS = 1_000, 60_000, 3_600_000, 86_400_000
 
 
 class ReadableHistory(Protocol):
@@ -593,23 +593,6 @@ def lanes(view: Timeline, now_ms: int) -> list[Lane]:
         )
         for one in view.steps
     ]
-
-
-def format_duration(duration_ms: float) -> str:
-    """Format a duration for a person: 35 ms, 2.10 s, 3m20s, 2h05m, 3d04h."""
-    if duration_ms < _SECOND_MS:
-        return f"{duration_ms:.0f} ms"
-    if duration_ms < _MINUTE_MS:
-        return f"{duration_ms / _SECOND_MS:.2f} s"
-    whole = int(duration_ms)
-    for unit_ms, name, below_ms, below in (
-        (_DAY_MS, "d", _HOUR_MS, "h"),
-        (_HOUR_MS, "h", _MINUTE_MS, "m"),
-        (_MINUTE_MS, "m", _SECOND_MS, "s"),
-    ):
-        if whole >= unit_ms:
-            return f"{whole // unit_ms}{name}{whole % unit_ms // below_ms:02d}{below}"
-    raise AssertionError(whole)
 
 
 def _parked_ms(view: Timeline, step: str) -> list[int]:

@@ -11,6 +11,7 @@ import msgspec
 import typer
 from rich.text import Text
 
+from raytx.orchestrator.admin.number_text import size
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
@@ -78,11 +79,10 @@ def _left_out(place: Place) -> list[str]:
 
 
 def _text(made: Backup, to: Path) -> Text:
-    size = f"{made.bytes / (1 << 20):,.1f} MiB"
     still_open = f", {made.open:,} of them open" if made.open else ""
     return Text(
         f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
-        f"{made.transactions:,} transactions{still_open}; {size} in {made.seconds} s"
+        f"{made.transactions:,} transactions{still_open}; {size(made.bytes)} in {made.seconds} s"
         + "".join(
             f"\nleft out: {one}; to restore them with their ledger, back up the whole database"
             for one in made.left_out

@@ -26,7 +26,7 @@ from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from pathlib import Path
 
     from rich.console import RenderableType
@@ -242,21 +242,23 @@ def audit_text(report: AuditReport) -> RenderableType:
     return Group(*parts)
 
 
-def make_table(*headers: str, numbers: Sequence[str] = ()) -> Table:
-    """Make an empty table without borders; ids, states and times are never wrapped.
+def make_table(
+    *headers: str, rows: Iterable[Iterable[Text | str]] = (), numbers: Sequence[str] = ()
+) -> Table:
+    """Make a borderless table whose cells are never read as markup.
 
-    Args:
-        headers: of the columns.
-        numbers: headers of columns that are aligned right.
+    The columns named in `numbers` are aligned right. Numbers, ids, states and times do not wrap.
     """
     table = Table(box=None, pad_edge=False, header_style="bold")
     for header in headers:
         table.add_column(
             header,
             justify="right" if header in numbers else "left",
-            no_wrap=header in {"transaction", "state", "status", "pid", "time"},
+            no_wrap=header in {"transaction", "state", "status", "pid", "time", "age", *numbers},
             overflow="fold",
         )
+    for row in rows:
+        table.add_row(*(Text(cell) if isinstance(cell, str) else cell for cell in row))
     return table
 
 

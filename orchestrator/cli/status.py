@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.admin.health import Advice, Severity, advise, is_healthy, observe
+from raytx.orchestrator.admin.number_text import number
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import complete_commands, print_result, report_errors
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
 _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
 GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
-# Larger values are shown without decimals.
-EXACT_BELOW = 100
 
 
 def status(
@@ -191,9 +190,9 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
             for series in ((found or {}).get("metrics") or {}).get(name, []):
                 labels = " ".join(series[label] for label in metric.labels if series[label])
                 if "value" in series:
-                    values.add_row(name, actor, labels, f"{series['value']:,.0f}")
+                    values.add_row(name, actor, labels, number(series["value"]))
                 elif series["count"]:
-                    quantiles = (_number(series[share]) for share in ("p50", "p90", "p99", "max"))
+                    quantiles = (number(series[share]) for share in ("p50", "p90", "p99", "max"))
                     histograms.add_row(name, actor, labels, f"{series['count']:,}", *quantiles)
     silent = [actor for actor, found in metrics_of.items() if not found]
     lines = [Text(f"no answer from {', '.join(silent)}")] if silent else []
@@ -206,7 +205,3 @@ def _prometheus_text(deployment: Deployment) -> str:
     if has_samples(scraped):
         return scraped
     return f"{FALLBACK}\n{scraped}{to_text(deployment.statuses(), deployment.namespace)}"
-
-
-def _number(value: float) -> str:
-    return f"{value:,.0f}" if value >= EXACT_BELOW else f"{value:.3g}"

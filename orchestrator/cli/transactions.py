@@ -15,7 +15,8 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.timeline import TimelineEvent, format_duration, log_events
+from raytx.orchestrator.admin.number_text import format_duration
+from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,

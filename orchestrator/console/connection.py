@@ -14,10 +14,10 @@ from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.console.charts import RecentMetrics, Sample
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.user_code import describe_failure
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.console.charts import MetricsWindow
     from raytx.orchestrator.deploy.attachment import Deployment
     from raytx.orchestrator.storage.place import Place
 
@@ -70,8 +70,8 @@ class Connection:
         is_recent = newest is not None and _now_ms() - newest.at_ms < SAMPLE_AGE_MS_MAX
         return newest if is_recent else None
 
-    def window(self) -> MetricsWindow | None:
-        return self.metrics.window() if self.latest() is not None else None
+    def window(self) -> MetricsWindow:
+        return self.metrics.window() if self.latest() else MetricsWindow({})
 
     def request(self, action: str, arguments: dict[str, Any]) -> Any:
         """Call the method of `Operator` with this name, and return its result as plain data.

@@ -4,29 +4,20 @@ from __future__ import annotations
 
 import re
 import threading
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from starlette.responses import RedirectResponse
 
 from raytx.orchestrator.admin import health
+from raytx.orchestrator.admin.number_text import number, size
 from raytx.orchestrator.console.actions import offered_for
-from raytx.orchestrator.console.charts import MetricsWindow, picture, plots
+from raytx.orchestrator.console.charts import picture, plots
 from raytx.orchestrator.console.connection import ConnectionState
-from raytx.orchestrator.console.formatting import (
-    SAGA_COLUMNS,
-    SERVICE_COLUMNS,
-    SHARD_COLUMNS,
-    UNKNOWN,
-    log_metrics,
-    overview_metrics,
-    saga_metrics,
-    service_cells,
-    shard_cells,
-)
 from raytx.orchestrator.console.queries import LIMIT_MAX, PARKED_MAX, TEXT_LENGTH_MAX, filters_of
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator
 
     from starlette.requests import Request
     from starlette.responses import Response
@@ -61,7 +52,8 @@ _NUMBERS = re.compile(r"\d+")
 def overview(site: Site, request: Request) -> Response:
     """What is wrong, what failed last, and how every saga is doing."""
     sample, window = site.connection.latest(), site.connection.window()
-    observed = site.queries.observed(sample.statuses if sample else [])
+    statuses = sample.statuses if sample else []
+    observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
     found = alerts_of(site.connection.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
     return site.render(
@@ -70,13 +62,10 @@ def overview(site: Site, request: Request) -> Response:
         alerts=alerts,
         headline=_headline(alerts),
         backlog=observed.backlog,
-        metrics=overview_metrics(window),
+        metrics=_overview_metrics(window) if sample else {},
         is_readable=not observed.unreadable,
         failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
-        saga_columns=SAGA_COLUMNS,
-        sagas=saga_metrics(
-            window, MetricsWindow(None, sample) if sample else None, site.queries.deployed().sagas
-        ),
+        sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if sample else {},
         plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
 
@@ -143,16 +132,15 @@ def parked(site: Site, request: Request) -> Response:
 def services(site: Site, request: Request) -> Response:
     """The state of every service and saga."""
     sample, deployed = site.connection.latest(), site.queries.deployed()
+    window = site.connection.window()
     return site.render(
         request,
         "services.html",
         statuses={status["role"]: status for status in sample.statuses} if sample else {},
         deployed=deployed,
         pauses=site.queries.pauses(),
-        breakers=breakers_of(sample.statuses if sample else []),
-        columns=SERVICE_COLUMNS,
-        cells=service_cells(site.connection.window(), deployed.services),
-        blanks=[UNKNOWN] * len(SERVICE_COLUMNS),
+        breakers=health.breakers_of(sample.statuses if sample else []),
+        rows={name: _service_metrics(window, name) for name in deployed.services},
     )
 
 
@@ -169,12 +157,8 @@ def shards(site: Site, request: Request) -> Response:
         "shards.html",
         statuses=statuses,
         facts=site.queries.log_facts(),
-        metrics=log_metrics(window),
-        columns=SHARD_COLUMNS,
-        cells=shard_cells(
-            window, [status["name"] for status in statuses if status["role"] == "orchestrator"]
-        ),
-        blanks=[UNKNOWN] * len(SHARD_COLUMNS),
+        metrics=_log_metrics(window.of("log")) if sample else {},
+        rows={one["name"]: _shard_metrics(window.shards.of(one["name"])) for one in statuses},
     )
 
 
@@ -206,6 +190,75 @@ ROUTES: dict[str, Callable[[Site, Request], Response]] = {
     "/shards": shards,
     "/acts": operator_actions,
 }
+
+
+def _overview_metrics(window: MetricsWindow) -> dict[str, tuple[str, str]]:
+    """Return the value and the unit of each tile."""
+    shards = window.shards
+    decided, aborted = shards.rate("transactions"), shards.rate("transactions", outcome="aborted")
+    return {
+        "Decided": (number(decided), "/s"),
+        "Aborted": (number(100 * (aborted or 0) / decided if decided else None), "%"),
+        "Refused": (number(shards.rate("rejected")), "/s"),
+        "p50": (number(shards.quantile("decide_ms", 0.5)), "ms"),
+        "p99": (number(shards.quantile("decide_ms", 0.99)), "ms"),
+        "Disk free": (size(window.of("log").total("disk_free_bytes")), ""),
+    }
+
+
+def saga_metrics(
+    recent: MetricsWindow, since_start: MetricsWindow, sagas: Iterable[str]
+) -> dict[str, tuple[dict[str, str], str]]:
+    """Return each saga's cells and its most frequent abort code; `sagas` are always listed."""
+    names = sorted({*sagas, *since_start.totals("transactions", "saga")})
+    rows, recents = {}, recent.shards.by("saga", names)
+    for name, whole in since_start.by("saga", names).items():
+        outcomes = whole.totals("transactions", "outcome")
+        codes = whole.totals("transactions", "code", outcome="aborted")
+        aborted = outcomes["aborted"]
+        share = f" ({number(100 * aborted / outcomes.total())} %)" if aborted else ""
+        cells = {
+            "Decided/s": number(recents[name].rate("transactions")),
+            "Committed": number(outcomes["committed"]),
+            "Aborted": number(aborted, share),
+            "p50": number(whole.quantile("decide_ms", 0.5), " ms"),
+            "p99": number(whole.quantile("decide_ms", 0.99), " ms"),
+        }
+        rows[name] = cells, max(codes, key=codes.__getitem__, default="")
+    return rows
+
+
+def _service_metrics(window: MetricsWindow, name: str) -> dict[str, str]:
+    shards, own = window.shards, window.of(f"service-{name}")
+    prepare = {"service": name, "phase": "prepare"}
+    return {
+        "Waiting": number(shards.total("waiting", service=name)),
+        "Prepare p50": number(shards.quantile("step_ms", 0.5, **prepare), " ms"),
+        "Prepare p99": number(shards.quantile("step_ms", 0.99, **prepare), " ms"),
+        "Retries/s": number(shards.rate("retries", service=name)),
+        "Held": number(own.total("held")),
+        "Undecided": number(own.total("in_doubt")),
+    }
+
+
+def _shard_metrics(own: MetricsWindow) -> dict[str, str]:
+    return {
+        "Open": number(own.total("open")),
+        "Decided/s": number(own.rate("transactions")),
+        "Append p99": number(own.quantile("append_ms", 0.99), " ms"),
+        "Partitions": number(own.total("partitions")),
+    }
+
+
+def _log_metrics(own: MetricsWindow) -> dict[str, str]:
+    return {
+        "Records written": number(own.rate("log_records"), " /s"),
+        "Records per commit": number(own.mean("log_commit_records")),
+        "Commit p99": number(own.quantile("commit_ms", 0.99), " ms"),
+        "Waiting for the writer": number(own.total("log_queue")),
+        "Size": size(own.total("database_bytes")),
+        "Disk free": size(own.total("disk_free_bytes")),
+    }
 
 
 class Alert(NamedTuple):
@@ -274,15 +327,6 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
                 )
 
 
-def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """The worst circuit breaker of every service among all shards; of equals the oldest."""
-    worst: dict[str, Mapping[str, Any]] = {}
-    for status in statuses:
-        for service, report in (status.get("breakers") or {}).items():
-            worst[service] = max(worst.get(service, report), report, key=_badness)
-    return worst
-
-
 def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:
     if connection.state is ConnectionState.DOWN:
         yield Alert(
@@ -314,12 +358,8 @@ def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Aler
 def _began_ms(rule: str, what: str, observed: Observed) -> int:
     """When a problem began, if that is stored; otherwise 0."""
     if rule == "breakers":
-        report = breakers_of(observed.actors).get(what.partition(" ")[0], {})
+        report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
         return int(report.get("since_ms") or 0)
     if rule == "unfinished":
         return observed.now_ms - observed.backlog.oldest_unfinished_ms
     return 0
-
-
-def _badness(report: Mapping[str, Any]) -> tuple[int, int]:
-    return {"closed": 0, "half_open": 1, "open": 2}.get(report["state"], 0), -report["since_ms"]

@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 import msgspec
 
 from raytx.orchestrator.admin.health import Observed, observe
+from raytx.orchestrator.admin.number_text import zone_of
 from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.admin.tracebacks import tracebacks_of
-from raytx.orchestrator.console.formatting import zone_of
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

@@ -17,17 +17,18 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from raytx.orchestrator.console import pages
-from raytx.orchestrator.console.actions import ActionPages
-from raytx.orchestrator.console.connection import ConnectionState
-from raytx.orchestrator.console.formatting import (
+from raytx.orchestrator.admin.number_text import (
     UNKNOWN,
     age,
-    duration,
+    format_duration,
     local_time,
+    number,
     zone_label,
     zone_of,
 )
+from raytx.orchestrator.console import pages
+from raytx.orchestrator.console.actions import ActionPages
+from raytx.orchestrator.console.connection import ConnectionState
 from raytx.orchestrator.console.pages import FirstSeen
 from raytx.orchestrator.console.security import NAME_DEFAULT, WRONG_HOST, Guard, RequestRefused
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode, RaytxError
@@ -215,11 +216,11 @@ def _templates() -> Environment:
     templates.globals["unknown"] = UNKNOWN
     templates.filters.update(
         iso=iso,
-        duration=duration,
+        duration=format_duration,
         pretty=lambda value: json.dumps(value, indent=2, ensure_ascii=False, default=str),
         redact=redact,
         code_marked=code_marked,
-        number=lambda value: f"{value:,}",
+        number=number,
         remedy=_remedy_of,
     )
     return templates

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from pathlib import Path
 
     from raytx.orchestrator.core.counters import Histogram
@@ -27,6 +28,9 @@ QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 Series = dict[str, Any]
 # Metrics of one actor, as its status has them.
 MetricValues = dict[str, Any]
+# An actor's earlier metrics, if it answered then, and its later ones.
+Readings = tuple[MetricValues | None, MetricValues]
+Status = Mapping[str, Any]
 
 
 class MetricsSnapshot:
@@ -87,6 +91,97 @@ class MetricsSnapshot:
         return self._known[key]
 
 
+class MetricsWindow:
+    """The metrics of some actors between two readings of their statuses.
+
+    Every value is summed over the actors, and is None if none of them answered. Without an earlier
+    reading there are no rates, and quantiles cover the time since each actor started.
+    """
+
+    def __init__(self, readings: Mapping[str, Readings]) -> None:
+        self._readings = readings
+
+    @classmethod
+    def between(cls, before: Iterable[Status], after: Iterable[Status]) -> MetricsWindow:
+        earlier = {status["name"]: status.get("figures") for status in before}
+        answered = [status for status in after if status.get("figures")]
+        return cls({one["name"]: (earlier.get(one["name"]), one["figures"]) for one in answered})
+
+    def of(self, actor: str) -> MetricsWindow:
+        return self._select(lambda name: name == actor)
+
+    @property
+    def shards(self) -> MetricsWindow:
+        return self._select(lambda name: name.startswith("shard-"))
+
+    @property
+    def services(self) -> MetricsWindow:
+        return self._select(lambda name: name.startswith("service-"))
+
+    @property
+    def at_ms(self) -> int | None:
+        return max((now["at_ms"] for _, now in self._readings.values()), default=None)
+
+    @property
+    def seconds(self) -> float | None:
+        spans = [now["at_ms"] - then["at_ms"] for then, now in self._readings.values() if then]
+        return max(spans) / 1_000 if spans else None
+
+    def total(self, name: str, **labels: str) -> float | None:
+        """Return the current value of a gauge or a counter."""
+        values = [total(now, name, **labels) for _, now in self._readings.values()]
+        return sum(values) if values else None
+
+    def totals(self, name: str, label: str, **labels: str) -> Counter[str]:
+        """Return the current values of a gauge or a counter, grouped by one label."""
+        found: Counter[str] = Counter()
+        for one in self._series(name, **labels):
+            found[one[label]] += one["value"]
+        return found
+
+    def rate(self, name: str, **labels: str) -> float | None:
+        """Return a counter's increase per second. A restarted actor counts from zero."""
+        rates = []
+        for then, now in self._readings.values():
+            start = _same_process(then, now)
+            elapsed_ms = now["at_ms"] - (start["at_ms"] if start else now["since_ms"])
+            if then and elapsed_ms > 0:
+                increase = total(now, name, **labels) - total(start, name, **labels)
+                rates.append(increase * 1_000 / elapsed_ms)
+        return sum(rates) if rates else None
+
+    def quantile(self, name: str, share: float, **labels: str) -> float | None:
+        """Return a quantile of the values that a histogram received within the window."""
+        found = self._series(name, **labels)
+        rows = [one["counts"] for one in found] + [
+            [-count for count in one["counts"]]
+            for then, now in self._readings.values()
+            for one in series(_same_process(then, now), name, **labels)
+        ]
+        counts = [sum(column) for column in zip(*rows, strict=True)]
+        return quantile(found[0]["bounds"], counts, share) if found else None
+
+    def mean(self, name: str) -> float | None:
+        """Return the mean of a histogram since the actors started."""
+        count = self.total(name)
+        return sum(one["sum"] for one in self._series(name)) / count if count else None
+
+    def by(self, label: str, values: Iterable[str]) -> dict[str, MetricsWindow]:
+        """Split the window by the values of a label, in a single pass over its series."""
+        parts: dict[str, dict[str, Readings]] = {value: {} for value in values}
+        for actor, (then, now) in self._readings.items():
+            earlier = _split(then, label, parts) if then else {}
+            for value, part in _split(now, label, parts).items():
+                parts[value][actor] = (earlier.get(value), part)
+        return {value: MetricsWindow(readings) for value, readings in parts.items()}
+
+    def _select(self, is_wanted: Callable[[str], bool]) -> MetricsWindow:
+        return MetricsWindow({name: one for name, one in self._readings.items() if is_wanted(name)})
+
+    def _series(self, name: str, **labels: str) -> list[Series]:
+        return [one for _, now in self._readings.values() for one in series(now, name, **labels)]
+
+
 def series(metrics: MetricValues | None, name: str, **labels: str) -> list[dict[str, Any]]:
     """The series of a metric that have these labels.
 
@@ -106,47 +201,6 @@ def total(metrics: MetricValues | None, name: str, **labels: str) -> float:
         one["value"] if "value" in one else one["count"] for one in series(metrics, name, **labels)
     ]
     return sum(values)
-
-
-def rate_per_s(
-    before: MetricValues | None, after: MetricValues | None, name: str, **labels: str
-) -> float | None:
-    """How fast a counter rose between two readings of an actor; None where that is unknown.
-
-    If the actor was restarted in between, its counter began at 0 again.
-    """
-    if not after or not before:
-        return None
-    restarted = after["since_ms"] != before["since_ms"]
-    elapsed_ms: int = after["at_ms"] - (after["since_ms"] if restarted else before["at_ms"])
-    if elapsed_ms <= 0:
-        return None
-    was = 0 if restarted else total(before, name, **labels)
-    return (total(after, name, **labels) - was) * 1_000 / elapsed_ms
-
-
-def quantile_between(
-    before: MetricValues | None, after: MetricValues | None, name: str, share: float, **labels: str
-) -> float | None:
-    """A quantile of what a histogram counted between two readings; None if it counted nothing.
-
-    Args:
-        before: the older reading; None = since the actor's start.
-        after: the newer one.
-        name: of the histogram.
-        share: 0.99 for the 99th percentile.
-        labels: those that must match; all matching series are added up.
-    """
-    found = series(after, name, **labels)
-    if not found:
-        return None
-    counts = _counts(found)
-    if before and after and before["since_ms"] == after["since_ms"]:
-        old = series(before, name, **labels)
-        counts = (
-            [now - then for now, then in zip(counts, _counts(old), strict=True)] if old else counts
-        )
-    return quantile(found[0]["bounds"], counts, share)
 
 
 def quantile(bounds: list[float], counts: list[int], share: float) -> float | None:
@@ -189,14 +243,24 @@ def free_bytes(path: Path) -> int:
     return found.f_bavail * found.f_frsize
 
 
+def _same_process(then: MetricValues | None, now: MetricValues) -> MetricValues | None:
+    """Return the earlier reading, unless the actor has been restarted since."""
+    return then if then and then["since_ms"] == now["since_ms"] else None
+
+
+def _split(metrics: MetricValues, label: str, values: Iterable[str]) -> dict[str, MetricValues]:
+    parts = {value: metrics | {"metrics": {}} for value in values}
+    for name, found in metrics["metrics"].items():
+        for one in found:
+            if one.get(label) in parts:
+                parts[one[label]]["metrics"].setdefault(name, []).append(one)
+    return parts
+
+
 def _label(text: str) -> str:
     """A label's value, in ASCII as Ray requires; a code may be any text of a service."""
     plain: str = redact(str(text))
     return plain.encode("ascii", "backslashreplace").decode()[:LABEL_LENGTH_MAX]
-
-
-def _counts(found: list[dict[str, Any]]) -> list[int]:
-    return [sum(column) for column in zip(*(one["counts"] for one in found), strict=True)]
 
 
 def _bytes(path: str) -> int:

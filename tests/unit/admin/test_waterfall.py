@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
+from raytx.orchestrator.admin.number_text import format_duration
 from raytx.orchestrator.admin.timeline import (
     Phase,
     Scale,
@@ -17,7 +18,6 @@ from raytx.orchestrator.admin.timeline import (
     Timeline,
     TimelineEvent,
     Waterfall,
-    format_duration,
     lanes,
 )
 from raytx.orchestrator.core.records import Parked

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.cli.top import frame, size, view
+from raytx.orchestrator.cli.top import frame, view
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 
@@ -152,7 +152,7 @@ def test_tables(width: int) -> None:
     assert max(map(len, lines)) <= width
     text = "\n".join(lines)
     assert "paused: saga order by ann" in text
-    assert "committed 30/s   aborted 2.0/s   refused 0/s   retries 0/s   timeouts 0/s" in text
+    assert "committed 30/s   aborted 2/s   refused 0/s   retries 0/s   timeouts 0/s" in text
     assert "open 30   parked -   prepared but undecided 4" in text
     (stock,) = [line for line in lines if line.startswith("stock")]
     assert "serving" in stock
@@ -166,10 +166,3 @@ def test_tables(width: int) -> None:
 
 def test_tables_without_any_metrics() -> None:
     assert "no answer from the log" in drawn(frame([], []), 80)
-
-
-@pytest.mark.parametrize(
-    ("value", "told"), [(None, "-"), (5, "5 B"), (3 << 20, "3.0 MiB"), (5 << 30, "5.0 GiB")]
-)
-def test_sizes(value: float | None, told: str) -> None:
-    assert size(value) == told

@@ -8,7 +8,7 @@ from anyio.from_thread import BlockingPortal
 from starlette.testclient import TestClient
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.console.charts import MetricsWindow, RecentMetrics, Sample
+from raytx.orchestrator.console.charts import RecentMetrics, Sample
 from raytx.orchestrator.console.connection import ConnectionState, ConnectionStatus
 from raytx.orchestrator.console.queries import Queries
 from raytx.orchestrator.console.security import Access
@@ -29,7 +29,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from raytx.orchestrator.transaction_log.store import LogStore
 
 # 2025-11-22T18:40:00Z
@@ -54,7 +54,7 @@ class FakeConnection:
     def latest(self) -> Sample | None:
         return self.metrics.latest()
 
-    def window(self) -> MetricsWindow | None:
+    def window(self) -> MetricsWindow:
         return self.metrics.window()
 
     def request(self, action: str, arguments: dict[str, Any], timeout_s: float = 0.0) -> Any:

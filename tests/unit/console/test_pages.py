@@ -12,6 +12,7 @@ from raytx.orchestrator.core.settings import LogLevel
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from unit.console.site import (
     BEGAN_MS,
     HOSTILE,
@@ -480,3 +481,14 @@ def test_actions_and_pauses_are_listed(tmp_path):
     assert "secret1" not in text
     assert "<script>alert" not in text
     assert re.search(r'data-label="Operator">ann</td><td data-label="Action">pause</td>', text)
+
+
+def test_the_row_of_a_shard_excludes_shards_whose_names_begin_with_its_own(site):
+    statuses = []
+    for name, count in (("shard-1", 3), ("shard-10", 40)):
+        metrics = MetricsSnapshot(0)
+        metrics.value("open", count)
+        statuses.append(status_of(name, "orchestrator", figures=metrics.plain()))
+    site.link.attach(*statuses)
+    page = site.browser().get("/shards").text
+    assert re.findall(r'data-label="Open" class="num">(\d+)', page) == ["3", "40"]

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.orchestrator.admin.number_text import UNKNOWN, number, size
 from raytx.orchestrator.console.charts import (
     HEIGHT,
     KEPT_MS,
@@ -9,7 +10,6 @@ from raytx.orchestrator.console.charts import (
     RIGHT,
     TOP,
     WIDTH,
-    MetricsWindow,
     RecentMetrics,
     Sample,
     Series,
@@ -17,9 +17,9 @@ from raytx.orchestrator.console.charts import (
     plot,
     plots,
 )
-from raytx.orchestrator.console.formatting import UNKNOWN, number, saga_metrics, size
+from raytx.orchestrator.console.pages import saga_metrics
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from unit.growth import LINEAR, growth
 
 
@@ -94,7 +94,7 @@ def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
 
 def test_what_no_actor_reports_is_unknown_and_not_zero():
     metrics = RecentMetrics()
-    assert metrics.window() is None
+    assert metrics.window().total("open") is None
     metrics.add(Sample(10_000, [{"name": "shard-0", "state": "unreachable"}]))
     point = metrics.points()[-1]
     assert (point.committed, point.p50_ms, point.open) == (None, None, None)
@@ -154,16 +154,18 @@ def test_the_table_of_sagas_takes_work_in_proportion_to_their_number():
                 figures.value("transactions", saga * at_ms // 1_000, **labels, code=f"NO_{saga}")
                 figures.histogram("decide_ms", took_ms, **labels)
             status = {"name": "shard-0", "figures": figures.plain() | {"at_ms": at_ms}}
-            return Sample(at_ms, [status])
+            return [status]
 
-        recent = MetricsWindow(sample(1_000), sample(2_000))
-        whole = MetricsWindow(None, sample(2_000))
+        recent = MetricsWindow.between(sample(1_000), sample(2_000))
+        whole = MetricsWindow.between([], sample(2_000))
 
         def draw():
-            idle, *rows = saga_metrics(recent, whole, ["idle"])
-            assert idle == ("idle", ["0", "0", "0", UNKNOWN, UNKNOWN], "")
-            assert (len(rows), rows[7].code) == (count, "NO_7")
-            assert rows[7].cells[:3] == ["7", "0", "14 (100 %)"]
+            rows = saga_metrics(recent, whole, ["idle"])
+            cells, code = rows.pop("idle")
+            assert (list(cells.values()), code) == (["0", "0", "0", UNKNOWN, UNKNOWN], "")
+            cells, code = rows["s007"]
+            assert (len(rows), code) == (count, "NO_7")
+            assert list(cells.values())[:3] == ["7", "0", "14 (100 %)"]
 
         return draw
 

@@ -8,9 +8,8 @@ from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts, Histogram
 from raytx.orchestrator.telemetry.export import Exporter, Labels, samples
 from raytx.orchestrator.telemetry.metrics import (
     MetricsSnapshot,
+    MetricsWindow,
     quantile,
-    quantile_between,
-    rate_per_s,
     series,
     total,
 )
@@ -90,35 +89,31 @@ def test_labels_are_short_and_ascii_and_what_becomes_the_same_is_added_up() -> N
     }
 
 
-def test_a_rate_is_the_difference_of_two_readings() -> None:
-    assert (
-        rate_per_s(reading(1_000, 10), reading(3_000, 50), "transactions", outcome="committed")
-        == 20
+def window(before: dict | None, after: dict) -> MetricsWindow:
+    return MetricsWindow.between(
+        *([{"name": "shard-0", "figures": one}] for one in (before, after))
     )
-    assert rate_per_s(None, reading(1_000, 10), "transactions") is None
-    assert rate_per_s(reading(1_000, 10), reading(1_000, 10), "transactions") is None
+
+
+def test_a_rate_is_the_difference_of_two_readings() -> None:
+    first = reading(1_000, 10)
+    assert window(first, reading(3_000, 50)).rate("transactions", outcome="committed") == 20
+    assert window(None, first).rate("transactions") is None
+    assert window(first, first).rate("transactions") is None
 
 
 def test_a_restarted_actor_counts_from_nothing() -> None:
-    after = reading(4_000, 6, since_ms=2_000)
-    assert rate_per_s(reading(1_000, 1_000), after, "transactions", outcome="committed") == 3
-    assert (
-        quantile_between(
-            reading(1_000, 1_000, took=[500]),
-            reading(4_000, 6, since_ms=2_000, took=[5]),
-            "decide_ms",
-            1,
-        )
-        == 5
-    )
+    found = window(reading(1_000, 1_000, took=[500]), reading(4_000, 6, since_ms=2_000, took=[5]))
+    assert found.rate("transactions", outcome="committed") == 3
+    assert found.quantile("decide_ms", 1) == 5
 
 
 def test_a_quantile_of_the_time_between_leaves_out_what_was_before() -> None:
     before, after = reading(0, 0, took=[5_000] * 100), reading(1, 0, took=[5_000] * 100 + [2] * 10)
-    assert quantile_between(before, after, "decide_ms", 0.99) == pytest.approx(2, abs=0.1)
-    assert quantile_between(None, after, "decide_ms", 0.5) > 3_000
-    assert quantile_between(before, before, "decide_ms", 0.5) is None
-    assert quantile_between(before, {}, "decide_ms", 0.5) is None
+    assert window(before, after).quantile("decide_ms", 0.99) == pytest.approx(2, abs=0.1)
+    assert window(None, after).quantile("decide_ms", 0.5) > 3_000
+    assert window(before, before).quantile("decide_ms", 0.5) is None
+    assert window(before, {}).quantile("decide_ms", 0.5) is None
     assert total(after, "decide_ms") == 110
 
 
