@@ -7,7 +7,10 @@ The log stores every operator action, with who, when and why, before it is carri
 import getpass
 import os
 import socket
-from contextlib import closing
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -15,24 +18,17 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raytx.orchestrator.admin.operator import Selection
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.admin.operator import ActionResult, Operator, Selection
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
     SECONDS_MAX,
-    CodeFilter,
     Data,
+    Filters,
     Json,
-    KeyFilter,
-    OlderFilter,
-    ParkedFilter,
-    SagaFilter,
-    ServiceFilter,
-    SinceFilter,
-    StateFilter,
     TransactionId,
-    UntilFilter,
-    build_query,
     existing,
+    with_filters,
 )
 from raytx.orchestrator.cli.output import (
     EXIT_BAD,
@@ -43,6 +39,8 @@ from raytx.orchestrator.cli.output import (
     report_errors,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import (
@@ -54,19 +52,6 @@ from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQue
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
-Ids = Annotated[
-    list[str] | None,
-    typer.Argument(
-        metavar="[ID]...",
-        help="Transaction ids, their first digits, or keys; without any, filters select.",
-    ),
-]
-DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Only list the transactions; change nothing.")
-]
-Yes = Annotated[
-    bool, typer.Option("--yes", "-y", help="Do not ask for confirmation of what filters select.")
-]
 Reason = Annotated[
     str, typer.Option("--reason", metavar="TEXT", help="Why; stored with the operator action.")
 ]
@@ -77,123 +62,74 @@ Timeout = Annotated[
     float,
     typer.Option("--timeout", min=0.1, max=SECONDS_MAX, help="Seconds to wait for the result."),
 ]
-Limit = Annotated[
-    int, typer.Option("--limit", min=1, max=LIMIT_MAX, help="At most so many, the newest first.")
-]
 PausedSaga = Annotated[str | None, typer.Option("--saga", metavar="NAME", help="Name of a saga.")]
 PausedService = Annotated[
     str | None, typer.Option("--service", metavar="NAME", help="Name of a service.")
 ]
 
 
-def retry(
-    ids: Ids = None,
-    *,
-    data: Data = DATA_DEFAULT,
-    state: StateFilter = None,
-    saga: SagaFilter = None,
-    code: CodeFilter = None,
-    service: ServiceFilter = None,
-    parked: ParkedFilter = None,
-    key: KeyFilter = None,
-    since: SinceFilter = None,
-    until: UntilFilter = None,
-    older_than: OlderFilter = None,
-    limit: Limit = LIMIT_MAX,
-    dry_run: DryRun = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    who: Who = None,
-    timeout: Timeout = 30.0,
-    as_json: Json = False,
-) -> None:
+def _bulk_command(name: str, about: str) -> Callable[..., None]:
+    """Build `retry` or `cancel`, which take the same arguments."""
+
+    def command(
+        ids: Annotated[
+            list[str] | None,
+            typer.Argument(
+                metavar="[ID]...",
+                help="Transaction ids, id prefixes or keys. Omit them to use filters.",
+            ),
+        ] = None,
+        *,
+        data: Data = DATA_DEFAULT,
+        filters: Filters,
+        limit: Annotated[
+            int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")
+        ] = LIMIT_MAX,
+        dry_run: Annotated[
+            bool, typer.Option("--dry-run", help="List the transactions without changing them.")
+        ] = False,
+        yes: Annotated[
+            bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")
+        ] = False,
+        reason: Reason = "",
+        who: Who = None,
+        timeout: Timeout = 30.0,
+        as_json: Json = False,
+    ) -> None:
+        with report_errors(as_json=as_json):
+            selection = _selection(ids, filters, limit)
+            with _operator(data, timeout) as operator:
+                if isinstance(selection, TransactionQuery) and selection.code:
+                    _note_unknown_code(place_at(data), selection)
+                act = partial(getattr(operator, name), who=who or default_operator(), reason=reason)
+                if not (dry_run or yes or ids):
+                    selection = _confirmed(name, act(selection, dry_run=True))
+                results = act(selection, dry_run=dry_run)
+            _print_results(results, as_json=as_json)
+        raise typer.Exit(exit_code(results))
+
+    command.__doc__ = about
+    return with_filters(command)
+
+
+retry = _bulk_command(
+    "retry",
     """Retry waiting and parked steps now instead of at their next attempt.
 
-    Filters without --state select open transactions.
+    Without --state, filters select open transactions.
 
     Example: raytx retry --parked --service payment --reason "payment is fixed"
-    """
-    with report_errors(as_json=as_json):
-        selection = _selection(
-            ids,
-            state=state,
-            saga=saga,
-            code=code,
-            service=service,
-            parked=parked,
-            key=key,
-            since=since,
-            until=until,
-            older_than=older_than,
-            limit=limit,
-        )
-        code_of_exit = _act(
-            "retry",
-            data,
-            selection,
-            dry_run=dry_run,
-            confirmed=yes or bool(ids),
-            reason=reason,
-            who=who,
-            timeout_s=timeout,
-            as_json=as_json,
-        )
-    raise typer.Exit(code_of_exit)
-
-
-def cancel(
-    ids: Ids = None,
-    *,
-    data: Data = DATA_DEFAULT,
-    state: StateFilter = None,
-    saga: SagaFilter = None,
-    code: CodeFilter = None,
-    service: ServiceFilter = None,
-    parked: ParkedFilter = None,
-    key: KeyFilter = None,
-    since: SinceFilter = None,
-    until: UntilFilter = None,
-    older_than: OlderFilter = None,
-    limit: Limit = LIMIT_MAX,
-    dry_run: DryRun = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    who: Who = None,
-    timeout: Timeout = 30.0,
-    as_json: Json = False,
-) -> None:
+    """,
+)
+cancel = _bulk_command(
+    "cancel",
     """Abort undecided transactions; exit 1 if one has already committed.
 
-    Filters without --state select undecided transactions.
+    Without --state, filters select undecided transactions.
 
     Example: raytx cancel --saga place_order --older-than 10s --dry-run
-    """
-    with report_errors(as_json=as_json):
-        selection = _selection(
-            ids,
-            state=state,
-            saga=saga,
-            code=code,
-            service=service,
-            parked=parked,
-            key=key,
-            since=since,
-            until=until,
-            older_than=older_than,
-            limit=limit,
-        )
-        code_of_exit = _act(
-            "cancel",
-            data,
-            selection,
-            dry_run=dry_run,
-            confirmed=yes or bool(ids),
-            reason=reason,
-            who=who,
-            timeout_s=timeout,
-            as_json=as_json,
-        )
-    raise typer.Exit(code_of_exit)
+    """,
+)
 
 
 def resolve(
@@ -220,12 +156,8 @@ def resolve(
     Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
     """
     with report_errors(as_json=as_json):
-        from raytx.orchestrator.admin.operator import Operator  # noqa: PLC0415
-        from raytx.orchestrator.client.client import Client  # noqa: PLC0415
-        from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-        with Client(attach(data)) as client:
-            result = Operator(client, timeout).resolve(
+        with _operator(data, timeout) as operator:
+            result = operator.resolve(
                 transaction, step, who=who or default_operator(), reason=reason
             )
         _print_results([result], as_json=as_json)
@@ -235,7 +167,7 @@ def resolve(
 def pause(
     *,
     reason: Annotated[
-        str, typer.Option("--reason", metavar="TEXT", help="Why; callers that are refused see it.")
+        str, typer.Option("--reason", metavar="TEXT", help="Reason, shown to rejected callers.")
     ],
     saga: PausedSaga = None,
     service: PausedService = None,
@@ -244,28 +176,18 @@ def pause(
     timeout: Timeout = 30.0,
     as_json: Json = False,
 ) -> None:
-    """Refuse new transactions of a saga, or that need a service, until `raytx resume`.
+    """Reject new transactions of a saga, or those that need a service, until `raytx resume`.
 
     Open transactions continue, but nothing new is prepared or performed at a paused service.
 
     Example: raytx pause --service payment --reason "the bank is being migrated"
     """
-    with report_errors(as_json=as_json):
-        changed = _change_pause(
-            "pause",
-            data,
-            timeout,
-            saga=saga,
-            service=service,
-            reason=reason,
-            who=who or default_operator(),
-        )
-        what = f"saga {saga}" if saga else f"service {service}"
-        print_result(
-            {"saga": saga, "service": service, "paused": True, "changed": changed},
-            f"{what} is paused" if changed else f"{what} was already paused",
-            as_json=as_json,
-        )
+    with report_errors(as_json=as_json), _operator(data, timeout) as operator:
+        who = who or default_operator()
+        changed = operator.pause(saga=saga, service=service, who=who, reason=reason)
+    text = f"{_target(saga, service)} {'is' if changed else 'was already'} paused"
+    result = {"saga": saga, "service": service, "paused": True, "changed": changed}
+    print_result(result, text, as_json=as_json)
 
 
 def resume(
@@ -278,26 +200,16 @@ def resume(
     timeout: Timeout = 30.0,
     as_json: Json = False,
 ) -> None:
-    """End a pause of a saga or a service.
+    """Resume a paused saga or service.
 
     Example: raytx resume --service payment
     """
-    with report_errors(as_json=as_json):
-        changed = _change_pause(
-            "resume",
-            data,
-            timeout,
-            saga=saga,
-            service=service,
-            reason=reason,
-            who=who or default_operator(),
-        )
-        what = f"saga {saga}" if saga else f"service {service}"
-        print_result(
-            {"saga": saga, "service": service, "paused": False, "changed": changed},
-            f"{what} is resumed" if changed else f"{what} was not paused",
-            as_json=as_json,
-        )
+    with report_errors(as_json=as_json), _operator(data, timeout) as operator:
+        who = who or default_operator()
+        changed = operator.resume(saga=saga, service=service, who=who, reason=reason)
+    text = f"{_target(saga, service)} {'is resumed' if changed else 'was not paused'}"
+    result = {"saga": saga, "service": service, "paused": False, "changed": changed}
+    print_result(result, text, as_json=as_json)
 
 
 def acts(
@@ -313,40 +225,17 @@ def acts(
 
     Example: raytx acts --limit 20
     """
-    with report_errors(as_json=as_json):
-        with closing(LogReader(existing(data).read_log())) as log:
-            found = log.acts(transaction and log.identify(transaction, "ID"), limit)
-        table = make_table("time", "who", "action", "on", "step", "reason")
-        plain = []
-        for one in found:
-            act = one.act
-            on = act.transaction or (f"saga {act.saga}" if act.saga else f"service {act.service}")
-            cells = (
-                iso(one.stored_ms),
-                str(redact(act.who)),
-                act.kind.name.lower(),
-                on,
-                act.step,
-                str(redact(act.reason)),
-            )
-            table.add_row(*map(Text, cells))
-            plain.append(
-                {
-                    "number": one.number,
-                    "stored_ms": one.stored_ms,
-                    "act": act.kind.name.lower(),
-                    "who": redact(act.who),
-                    "reason": redact(act.reason),
-                    "at_ms": act.at_ms,
-                    "transaction": act.transaction,
-                    "step": act.step,
-                    "saga": act.saga,
-                    "service": act.service,
-                }
-            )
-        print_result(
-            {"acts": plain}, table if found else "no operator actions are stored", as_json=as_json
-        )
+    with report_errors(as_json=as_json), closing(LogReader(existing(data).read_log())) as log:
+        found = log.acts(transaction and log.identify(transaction, "ID"), limit)
+    plain = [_action_json(one) for one in found]
+    table = make_table("time", "who", "action", "on", "step", "reason")
+    for one in plain:
+        on = one["transaction"] or _target(one["saga"], one["service"])
+        cells = (iso(one["stored_ms"]), one["who"], one["act"], on, one["step"], one["reason"])
+        table.add_row(*map(Text, cells))
+    print_result(
+        {"acts": plain}, table if found else "no operator actions are stored", as_json=as_json
+    )
 
 
 def default_operator() -> str:
@@ -365,52 +254,54 @@ def exit_code(results: list[Any]) -> int:
     return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
 
 
-def _selection(ids: list[str] | None, **filters: Any) -> Selection:
-    limit = filters.pop("limit")
-    given = [f"--{name.replace('_', '-')}" for name, value in filters.items() if value is not None]
-    if ids and given:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{given[0]}: give either ids or filters")
-    if not ids and not given:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            "give transaction ids, or a filter such as --parked or --state open",
-        )
-    return ids or build_query(limit=limit, **filters)
-
-
-def _act(
-    name: str,
-    data: Path,
-    selection: Selection,
-    *,
-    dry_run: bool,
-    confirmed: bool,
-    reason: str,
-    who: str | None,
-    timeout_s: float,
-    as_json: bool,
-) -> int:
-    """Retry or cancel transactions, print the results, and return the exit code."""
-    from raytx.orchestrator.admin.operator import Operator  # noqa: PLC0415
+@contextmanager
+def _operator(data: Path, timeout_s: float) -> Iterator[Operator]:
     from raytx.orchestrator.client.client import Client  # noqa: PLC0415
     from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
     with Client(attach(data)) as client:
-        if isinstance(selection, TransactionQuery) and selection.code:
-            _note_unknown_code(client.deployment.place, selection)
-        act = getattr(Operator(client, timeout_s), name)
-        if not dry_run and not confirmed:
-            found = act(selection, who=who or default_operator(), reason=reason, dry_run=True)
-            if found and not typer.confirm(f"{name} {len(found)} transactions?", err=True):
-                raise DefiniteError(
-                    ErrorCode.INVALID_INPUT,
-                    "not confirmed, nothing was changed (--dry-run lists the transactions)",
-                )
-            # Exactly the confirmed transactions, and none that has matched the filters since.
-            selection = [one.transaction for one in found]
-        results = act(selection, who=who or default_operator(), reason=reason, dry_run=dry_run)
-    _print_results(results, as_json=as_json)
-    return exit_code(results)
+        yield Operator(client, timeout_s)
+
+
+def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection:
+    if ids and filters.given:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT, f"{filters.given[0]}: give either ids or filters"
+        )
+    if not ids and not filters.given:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            "give transaction ids, or a filter such as --parked or --state open",
+        )
+    return ids or filters.query(limit=limit)
+
+
+def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
+    """Ask for confirmation and return the ids, so that later matches are not affected."""
+    if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            "not confirmed, nothing was changed (--dry-run lists the transactions)",
+        )
+    return [one.transaction for one in found]
+
+
+def _target(saga: str | None, service: str | None) -> str:
+    return f"saga {saga}" if saga else f"service {service}"
+
+
+def _action_json(stored: StoredAct) -> dict[str, Any]:
+    act = stored.act
+    return {
+        "number": stored.number,
+        "stored_ms": stored.stored_ms,
+        "act": act.kind.name.lower(),
+        "who": redact(act.who),
+        "reason": redact(act.reason),
+        **{
+            name: getattr(act, name) for name in ("at_ms", "transaction", "step", "saga", "service")
+        },
+    }
 
 
 def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
@@ -419,33 +310,24 @@ def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
         print_note(unknown_code_hint(query.code, log))
 
 
-def _change_pause(name: str, data: Path, timeout_s: float, **arguments: str | None) -> bool:
-    """Pause or resume; return whether that changed anything."""
-    from raytx.orchestrator.admin.operator import Operator  # noqa: PLC0415
-    from raytx.orchestrator.client.client import Client  # noqa: PLC0415
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-    with Client(attach(data)) as client:
-        return bool(getattr(Operator(client, timeout_s), name)(**arguments))
-
-
-def _print_results(results: list[Any], *, as_json: bool) -> None:
-    counts: dict[str, int] = {}
-    table = make_table("transaction", "saga", "state before", "result", "code", "message")
-    for one in results:
-        counts[one.done] = counts.get(one.done, 0) + 1
-        cells = (
+def _print_results(results: list[ActionResult], *, as_json: bool) -> None:
+    rows = (
+        (
             one.transaction,
             one.saga,
             one.state,
-            str(one.done).replace("_", " "),
+            one.done.replace("_", " "),
             one.code,
-            str(redact(one.message)),
+            redact(one.message),
         )
-        table.add_row(*map(Text, cells))
+        for one in results
+    )
+    table = make_table(
+        "transaction", "saga", "state before", "result", "code", "message", rows=rows
+    )
     plain = [redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in results]
     print_result(
-        {"counts": counts, "transactions": plain},
+        {"counts": Counter(one.done for one in results), "transactions": plain},
         table if results else "no transaction matches",
         as_json=as_json,
     )

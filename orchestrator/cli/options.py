@@ -1,10 +1,12 @@
 """Options that several commands share, and what the commands make of them."""
 
-from __future__ import annotations
-
+import functools
+import inspect
 import os
 import sys
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -81,51 +83,86 @@ TransactionId = Annotated[
     str, typer.Argument(metavar="ID", help="Transaction id, its first digits, or a key.")
 ]
 
-# The filters of every command that lists, follows or changes several transactions.
-StateFilter = Annotated[
-    str | None,
-    typer.Option(
-        "--state",
-        help="preparing, committing, committed, aborting, aborted, or open (has not ended).",
-    ),
-]
-SagaFilter = Annotated[str | None, typer.Option("--saga", help="Name of the saga.")]
-CodeFilter = Annotated[
-    str | None, typer.Option("--code", help="Code of the abort, or of a parked step.")
-]
-ServiceFilter = Annotated[
-    str | None,
-    typer.Option("--service", help="Service that caused the abort, or has a parked step."),
-]
-ParkedFilter = Annotated[
-    bool | None,
-    typer.Option("--parked/--no-parked", help="With or without a step that needs an operator."),
-]
-KeyFilter = Annotated[
-    str | None,
-    typer.Option(
-        "--key", metavar="KEY", help="Business key (for example the order's id) or idempotency key."
-    ),
-]
-SinceFilter = Annotated[
-    str | None,
-    typer.Option(
-        "--since",
-        metavar="TIME",
-        help="Begun at or after this time or day (UTC, unless it has an offset), "
-        "or at most this long ago: 90s, 15m, 2h, 1d.",
-    ),
-]
-UntilFilter = Annotated[
-    str | None,
-    typer.Option(
-        "--until", metavar="TIME", help="Begun at or before this time, or by the end of this day."
-    ),
-]
-OlderFilter = Annotated[
-    str | None,
-    typer.Option("--older-than", metavar="AGE", help="Begun longer ago than 90s, 15m, 2h, 1d."),
-]
+
+def _filter(metavar: str, about: str) -> Any:
+    return typer.Option(metavar=metavar, help=about)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Filters:
+    """The options that select transactions in `list`, `watch`, `retry` and `cancel`."""
+
+    state: Annotated[str | None, _filter("STATE", f"{', '.join(STATES)}, or open (not ended).")] = (
+        None
+    )
+    saga: Annotated[str | None, _filter("NAME", "Name of the saga.")] = None
+    code: Annotated[str | None, _filter("CODE", "Code of the abort or of a parked step.")] = None
+    service: Annotated[
+        str | None, _filter("NAME", "Service that caused the abort or has a parked step.")
+    ] = None
+    parked: Annotated[
+        bool | None, typer.Option(help="With or without a step that needs an operator.")
+    ] = None
+    key: Annotated[
+        str | None, _filter("KEY", "Business key (such as an order id) or idempotency key.")
+    ] = None
+    since: Annotated[
+        str | None,
+        _filter(
+            "TIME",
+            "Started at or after this time or date (UTC unless it has an offset), "
+            "or within this period: 90s, 15m, 2h, 1d.",
+        ),
+    ] = None
+    until: Annotated[
+        str | None, _filter("TIME", "Started at or before this time, or by the end of this date.")
+    ] = None
+    older_than: Annotated[
+        str | None, _filter("AGE", "Started more than this long ago: 90s, 15m, 2h, 1d.")
+    ] = None
+
+    @property
+    def given(self) -> list[str]:
+        names = (name for name, value in vars(self).items() if value is not None)
+        return [f"--{name.replace('_', '-')}" for name in names]
+
+    def query(self, **more: Any) -> TransactionQuery:
+        """Build the query; prints a note if a time read as UTC may have been meant as local."""
+        if self.until is not None and self.older_than is not None:
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT,
+                "--until and --older-than both set the latest start time: use only one of them",
+            )
+        until_ms = parse_time("--until", self.until, last=True)
+        if self.older_than is not None:
+            until_ms = time.time_ns() // 1_000_000 - parse_age("--older-than", self.older_than)
+        state = self.state.lower() if self.state else None
+        if state not in {*STATES, "open", None}:
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT,
+                f"--state must be one of {', '.join(STATES)}, open; got {self.state!r}",
+            )
+        print_note(utc_remark("--since", self.since) or utc_remark("--until", self.until))
+        since_ms = parse_time("--since", self.since)
+        same = {name: getattr(self, name) for name in ("saga", "code", "service", "parked", "key")}
+        return TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
+
+
+def with_filters(command: Callable[..., None]) -> Callable[..., None]:
+    """Present a command's `filters` parameter to Typer as one option per field of `Filters`."""
+    options = inspect.signature(Filters, eval_str=True).parameters
+    signature = inspect.signature(command, eval_str=True)
+
+    @functools.wraps(command)
+    def run(**arguments: Any) -> None:
+        filters = Filters(**{name: arguments.pop(name) for name in options})
+        command(filters=filters, **arguments)
+
+    parameters = list(signature.parameters.values())
+    at = list(signature.parameters).index("filters")
+    parameters[at : at + 1] = options.values()
+    run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return run
 
 
 def existing(data: Path) -> Place:
@@ -176,47 +213,3 @@ def import_app(place: Place, chosen: str | None, default: str) -> App:
     path = app_path(place, chosen, default)
     add_deployed_code(place, path)
     return load_app(path)
-
-
-def build_query(
-    *,
-    since: str | None = None,
-    until: str | None = None,
-    older_than: str | None = None,
-    state: str | None = None,
-    **more: Any,
-) -> TransactionQuery:
-    """Build the query that the filter options describe.
-
-    Prints a note on stderr where a time was read as UTC and may have been meant as local time.
-
-    Args:
-        since: as typed.
-        until: as typed.
-        older_than: as typed; not together with `until`.
-        state: in any letter case.
-        more: other fields of `TransactionQuery`.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the option.
-    """
-    if until is not None and older_than is not None:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            "--until and --older-than both set the latest begin: give one of them",
-        )
-    until_ms = parse_time("--until", until, last=True)
-    if older_than is not None:
-        until_ms = time.time_ns() // 1_000_000 - parse_age("--older-than", older_than)
-    if state and state.lower() not in {*STATES, "open"}:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"--state must be one of {', '.join(STATES)}, open; got {state!r}",
-        )
-    print_note(utc_remark("--since", since) or utc_remark("--until", until))
-    return TransactionQuery(
-        state=state.lower() if state else None,
-        since_ms=parse_time("--since", since),
-        until_ms=until_ms,
-        **more,
-    )

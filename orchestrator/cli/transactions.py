@@ -21,21 +21,13 @@ from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
     AppPath,
-    CodeFilter,
     Data,
+    Filters,
     Json,
-    KeyFilter,
-    OlderFilter,
-    ParkedFilter,
-    SagaFilter,
-    ServiceFilter,
-    SinceFilter,
-    StateFilter,
     TransactionId,
-    UntilFilter,
-    build_query,
     existing,
     import_app,
+    with_filters,
 )
 from raytx.orchestrator.cli.output import (
     EXIT_BAD,
@@ -68,18 +60,11 @@ ID_CHARS = 14
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 
 
+@with_filters
 def list_transactions(
     *,
     data: Data = DATA_DEFAULT,
-    state: StateFilter = None,
-    saga: SagaFilter = None,
-    code: CodeFilter = None,
-    service: ServiceFilter = None,
-    parked: ParkedFilter = None,
-    key: KeyFilter = None,
-    since: SinceFilter = None,
-    until: UntilFilter = None,
-    older_than: OlderFilter = None,
+    filters: Filters,
     after: Annotated[
         str | None,
         typer.Option(metavar="ID", help="Continue after this transaction: the next page."),
@@ -92,18 +77,7 @@ def list_transactions(
     Example: raytx list --state aborted --service payment --since 15m
     """
     with report_errors(as_json=as_json):
-        query = build_query(
-            state=state,
-            saga=saga,
-            code=code,
-            service=service,
-            parked=parked,
-            key=key,
-            since=since,
-            until=until,
-            older_than=older_than,
-            limit=limit,
-        )
+        query = filters.query(limit=limit)
         place = existing(data)
         with closing(LogReader(place.read_log())) as log:
             query = correct_names(query, log, lambda: deployed_names(place))
@@ -207,6 +181,7 @@ def show(
         print_result(plain, Group(found.render(), *texts), as_json=as_json)
 
 
+@with_filters
 def watch(
     transaction: Annotated[
         str | None,
@@ -214,15 +189,7 @@ def watch(
     ] = None,
     *,
     data: Data = DATA_DEFAULT,
-    state: StateFilter = None,
-    saga: SagaFilter = None,
-    code: CodeFilter = None,
-    service: ServiceFilter = None,
-    parked: ParkedFilter = None,
-    key: KeyFilter = None,
-    since: SinceFilter = None,
-    until: UntilFilter = None,
-    older_than: OlderFilter = None,
+    filters: Filters,
     limit_s: Annotated[
         float | None,
         typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop after so many seconds."),
@@ -238,17 +205,7 @@ def watch(
     Example: raytx watch --saga place_order --state aborted
     """
     with report_errors(as_json=as_json):
-        query = build_query(
-            state=state,
-            saga=saga,
-            code=code,
-            service=service,
-            parked=parked,
-            key=key,
-            since=since,
-            until=until,
-            older_than=older_than,
-        )
+        query = filters.query()
         place = existing(data)
         with closing(LogReader(place.read_log())) as log:
             query = correct_names(query, log, lambda: deployed_names(place))
