@@ -14,11 +14,10 @@ from urllib.parse import quote
 
 from starlette.responses import RedirectResponse
 
-from raytx.orchestrator.console.queries import filters_of
+from raytx.orchestrator.console.queries import ACTION_STATES, BULK_ACTIONS, filters_of
 from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.transaction_log.queries import STATES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,23 +26,16 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from raytx.orchestrator.console.queries import Brief, Filters
-    from raytx.orchestrator.console.site import Site
+    from raytx.orchestrator.console.pages import Site
+    from raytx.orchestrator.console.queries import Brief
 
 # In one action
 TRANSACTIONS_MAX = 500
 REASON_LENGTH_MAX = 500
 NAME_LENGTH_MAX = 128
 RESULTS_MAX = 100
-# By action on transactions: the states in which it can work, and the filter that selects them all
-_STATES = {
-    "retry": (("preparing", "committing", "aborting"), "open"),
-    "cancel": (("preparing",), "preparing"),
-    "resolve": (("committing", "aborting"), ""),
-}
-_BULK = ("retry", "cancel")
 _PAUSES = ("pause", "resume")
-NAMES = (*_STATES, *_PAUSES)
+NAMES = (*ACTION_STATES, *_PAUSES)
 
 
 class Action(NamedTuple):
@@ -76,7 +68,7 @@ class Action(NamedTuple):
 
     def applies_to(self, one: Brief | None) -> bool:
         """Whether it can work on a transaction; on one that the log does not have it cannot."""
-        if one is None or one.state not in _STATES[self.name][0]:
+        if one is None or one.state not in ACTION_STATES[self.name]:
             return False
         return self.name != "resolve" or self.step in one.parked
 
@@ -119,8 +111,8 @@ class ActionPages:
         """The confirmation page; nothing is done yet."""
         query = request.query_params
         name, ids, more = query.get("act", ""), query.getlist("id"), False
-        if name in _BULK and not ids and query.get("matching"):
-            found = _matching(self._site, name, filters_of(query), TRANSACTIONS_MAX + 1)
+        if name in BULK_ACTIONS and not ids and query.get("matching"):
+            found = self._site.queries.matching(name, filters_of(query), TRANSACTIONS_MAX + 1)
             more, ids = len(found) > TRANSACTIONS_MAX, found[:TRANSACTIONS_MAX]
         return self._confirmation(request, _action_of(query, ids), more=more)
 
@@ -181,12 +173,12 @@ class ActionPages:
                 "Wrong token. It was printed when the console first started, and is in its file.",
                 403,
             )
-        self._site.guard.start_session(request, name)
+        request.state.guard.start_session(request, name)
         return RedirectResponse(_local_path(form.get("next", "")), 303)
 
     def logout(self, request: Request) -> Response:
         """End the session."""
-        self._site.guard.start_session(request, "")
+        request.state.guard.start_session(request, "")
         return RedirectResponse("/" if self._site.access.token is None else "/login", 303)
 
     def _confirmation(
@@ -222,24 +214,6 @@ class ActionPages:
             definite = not isinstance(error, IndefiniteError)
             return ActionResult(action, who, reason, None, error.message, error.code, definite)
         return ActionResult(action, who, reason, value)
-
-
-def offered_for(site: Site, filters: Filters) -> list[str]:
-    """The actions that can work on some of the transactions that match."""
-    if not site.can_act:
-        return []
-    return [name for name in _BULK if _matching(site, name, filters, limit=1)]
-
-
-def _matching(site: Site, name: str, filters: Filters, limit: int) -> list[str]:
-    """Ids of the newest transactions that match and that an action can work on."""
-    states, all_states = _STATES[name]
-    if filters.state in ("", "open"):
-        filters = filters._replace(state=all_states)
-    elif filters.state in STATES and filters.state not in states:
-        return []
-    query = site.queries.with_known_names(filters._replace(after="").query(limit))
-    return [one.transaction for one in site.queries.find(query)]
 
 
 def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:

@@ -2,19 +2,37 @@
 
 from __future__ import annotations
 
+import json
 import re
 import threading
-from typing import TYPE_CHECKING, NamedTuple
+import time
+from datetime import datetime
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from starlette.responses import RedirectResponse
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
+from starlette.responses import HTMLResponse, RedirectResponse
 
 from raytx.orchestrator.admin import health
-from raytx.orchestrator.admin.number_text import number, size
-from raytx.orchestrator.console.actions import offered_for
+from raytx.orchestrator.admin.number_text import (
+    UNKNOWN,
+    age,
+    format_duration,
+    local_time,
+    number,
+    size,
+    zone_label,
+    zone_of,
+)
 from raytx.orchestrator.console.charts import picture, plots
 from raytx.orchestrator.console.connection import ConnectionState
 from raytx.orchestrator.console.queries import LIMIT_MAX, PARKED_MAX, TEXT_LENGTH_MAX, filters_of
+from raytx.orchestrator.console.security import NAME_DEFAULT
+from raytx.orchestrator.errors import CATALOGUE
+from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -23,8 +41,13 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from raytx.orchestrator.admin.health import Observed
-    from raytx.orchestrator.console.connection import ConnectionStatus
-    from raytx.orchestrator.console.site import Site
+    from raytx.orchestrator.console.connection import Connection, ConnectionStatus
+    from raytx.orchestrator.console.queries import Queries
+    from raytx.orchestrator.console.security import Access
+
+# The browser's time zone, stored by the pages' script
+ZONE_COOKIE = "raytx_zone"
+
 
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
 FAILURES_MAX = 5
@@ -47,6 +70,59 @@ _PAGES = {
 # Rules that also hold while the deployment is down; then it is normal that nothing makes progress
 _RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
 _NUMBERS = re.compile(r"\d+")
+
+
+class Site:
+    """What all pages share.
+
+    Attributes:
+        guard: the ASGI application.
+        first_seen: when each alert was first seen.
+    """
+
+    def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
+        self.queries, self.connection, self.access = queries, connection, access
+        self.first_seen = FirstSeen()
+
+    @property
+    def can_act(self) -> bool:
+        """Whether operator actions are possible now."""
+        return self.connection.status.state is ConnectionState.ATTACHED
+
+    def now_ms(self) -> int:
+        """Unix time, ms."""
+        return time.time_ns() // 1_000_000
+
+    def zone_name(self, request: Request) -> str:
+        """The browser's time zone; UTC if it has not sent one, or this machine does not know it."""
+        return str(getattr(zone_of(request.cookies.get(ZONE_COOKIE, "")), "key", "UTC"))
+
+    def render(
+        self, request: Request, template: str, status_code: int = 200, **context: Any
+    ) -> Response:
+        """A page, or only the part that changes if the page's own script asks for it."""
+        now_ms, zone_name = self.now_ms(), self.zone_name(request)
+        zone = zone_of(zone_name)
+        values = {
+            "path": request.url.path,
+            "user": request.state.user or NAME_DEFAULT,
+            "is_logged_in": bool(request.state.user),
+            "has_token": self.access.token is not None,
+            "may_read": self.access.may_read(request),
+            "form_token": request.state.form_token,
+            "data": self.queries.place.data,
+            "connection": self.connection.status,
+            "can_act": self.can_act,
+            "is_app_outdated": self.queries.is_app_outdated,
+            "now_ms": now_ms,
+            "zone_name": zone_name,
+            "zone_label": zone_label(datetime.now(zone)),
+            "clock": lambda at_ms: local_time(at_ms, zone, now_ms),
+            "ago": lambda at_ms: age(at_ms, now_ms),
+            "layout": "fragment.html" if "x-fragment" in request.headers else "base.html",
+            **context,
+        }
+        return HTMLResponse(_templates().get_template(template).render(values), status_code)
 
 
 def overview(site: Site, request: Request) -> Response:
@@ -107,7 +183,7 @@ def transactions(site: Site, request: Request) -> Response:
         states=STATES,
         deployed=site.queries.deployed(),
         hint="" if found else site.queries.unknown_code_hint(filters.code),
-        offered=offered_for(site, filters) if filters.restrict else [],
+        offered=site.queries.actions_for(filters) if site.can_act and filters.restrict else [],
     )
 
 
@@ -363,3 +439,41 @@ def _began_ms(rule: str, what: str, observed: Observed) -> int:
     if rule == "unfinished":
         return observed.now_ms - observed.backlog.oldest_unfinished_ms
     return 0
+
+
+def code_marked(text: str) -> Markup:
+    """A sentence that starts with a capital; text between backticks becomes code."""
+    parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
+    return Markup("").join(
+        Markup("<code>{}</code>").format(part) if index % 2 else part
+        for index, part in enumerate(parts)
+    )
+
+
+@cache
+def _templates() -> Environment:
+    templates = Environment(
+        loader=PackageLoader("raytx.orchestrator.console"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    templates.globals["unknown"] = UNKNOWN
+    templates.filters.update(
+        iso=iso,
+        duration=format_duration,
+        pretty=lambda value: json.dumps(value, indent=2, ensure_ascii=False, default=str),
+        redact=redact,
+        code_marked=code_marked,
+        number=number,
+        remedy=remedy_of,
+    )
+    return templates
+
+
+def remedy_of(code: str) -> str:
+    """What to do about an error code of raytx; "" for the codes of an app."""
+    entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
+    return f"{entry.remedy}." if entry else ""

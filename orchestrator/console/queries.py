@@ -22,7 +22,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
-from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.typed_times import parse_moment
 from raytx.orchestrator.values.redaction import redact
@@ -40,6 +40,16 @@ PARKED_MAX = 200
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200
 TEXT_LENGTH_MAX = 256
+# The states in which each operator action can be applied.
+ACTION_STATES = {
+    "retry": ("preparing", "committing", "aborting"),
+    "cancel": ("preparing",),
+    "resolve": ("committing", "aborting"),
+}
+# The actions that apply to several transactions, with the filter that selects all their states.
+BULK_ACTIONS = {"retry": "open", "cancel": "preparing"}
+
+
 _TEXTS = ("state", "saga", "code", "service", "key", "since", "until", "zone")
 _DAYS_AGO = {"today": 0, "yesterday": 1}
 
@@ -138,6 +148,19 @@ class Queries:
         """
         with closing(LogReader(self.place.read_log())) as log:
             return [_redacted(one) for one in log.find(query)]
+
+    def actions_for(self, filters: Filters) -> list[str]:
+        """Return the bulk actions that apply to at least one matching transaction."""
+        return [name for name in BULK_ACTIONS if self.matching(name, filters, limit=1)]
+
+    def matching(self, action: str, filters: Filters, limit: int) -> list[str]:
+        """Return the ids of the newest matching transactions to which an action applies."""
+        if filters.state in ("", "open"):
+            filters = filters._replace(state=BULK_ACTIONS[action])
+        elif filters.state in STATES and filters.state not in ACTION_STATES[action]:
+            return []
+        query = self.with_known_names(filters._replace(after="").query(limit))
+        return [one.transaction for one in self.find(query)]
 
     def failures(self, limit: int) -> list[TransactionSummary]:
         """The newest transactions that were aborted or have a parked step, redacted."""

@@ -11,12 +11,12 @@ import secrets
 import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
 from starlette.datastructures import MutableHeaders, QueryParams
 from starlette.middleware.sessions import SessionMiddleware
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import HTMLResponse
+from starlette.responses import HTMLResponse, RedirectResponse
 
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -182,10 +182,9 @@ class Guard:
         pages: ASGIApp,
         access: Access,
         refusal_page: Callable[[Request, RequestRefused], Response],
-        login_redirect: Callable[[Request], Response],
     ) -> None:
         self._pages, self._access = pages, access
-        self._refusal_page, self._login_redirect = refusal_page, login_redirect
+        self._refusal_page = refusal_page
         # When sessions were ended by logout or another login, Unix s, by their ids
         self._ended_s: dict[str, float] = {}
         self._with_session = SessionMiddleware(
@@ -221,7 +220,7 @@ class Guard:
 
     async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
-        scope.setdefault("state", {}).update(user="", form_token="", form=QueryParams())
+        scope.setdefault("state", {}).update(guard=self, user="", form_token="", form=QueryParams())
         try:
             response = await self._check(request)
         except RequestRefused as refused:
@@ -256,7 +255,8 @@ class Guard:
             return None
         if request.method != "GET" or "x-fragment" in request.headers:
             raise RequestRefused(401, "You are not logged in.", "Log in, then try again.")
-        return self._login_redirect(request)
+        here = path + (f"?{request.url.query}" if request.url.query else "")
+        return RedirectResponse(f"{LOGIN_PATH}?next={quote(here, safe='')}", 303)
 
 
 def checked_name(text: str) -> str:
