@@ -7,19 +7,13 @@ voted.
 
 from __future__ import annotations
 
-import time
 from contextlib import ExitStack, closing
 from enum import StrEnum
 from math import log1p
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
-from rich.console import Group
-from rich.table import Table
-from rich.text import Text
 
-from raytx.orchestrator.admin.number_text import format_duration
-from raytx.orchestrator.admin.reason_lines import ReasonLines
 from raytx.orchestrator.core.records import (
     Act,
     Begun,
@@ -32,10 +26,10 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.trace_context import parse
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
@@ -44,8 +38,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
-
     from raytx.orchestrator.core.records import StoredTransaction
     from raytx.orchestrator.core.saga import Step
     from raytx.orchestrator.runtime.app import App
@@ -53,18 +45,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.transaction_log.reader import StoredRecord
 
 LOG_SOURCE = "log"
-_STATE_STYLES = {
-    "COMMITTED": "green",
-    "ABORTED": "red",
-    "PREPARING": "yellow",
-    "COMMITTING": "yellow",
-    "ABORTING": "yellow",
-}
 # Events of the same millisecond are sorted by rank: begun, prepared, decided, finished, ended.
 _DECIDED_RANK = 2
-BAR_MIN, BAR_MAX = 16, 64
-# Width of the columns beside names and bar.
-_OTHER_COLUMNS = 44
 # Where the longest gap is so many times the sum of all others, a true scale would show only it.
 _SKEWED = 12
 
@@ -117,6 +99,11 @@ class StepView(msgspec.Struct, frozen=True):
     # The steps that it waits for.
     after: list[str] = []
     after_commit: bool = False
+
+    @property
+    def is_tombstone(self) -> bool:
+        """Whether the step was rolled back before any prepare arrived."""
+        return self.state == "ROLLED_BACK" and self.request is None
 
 
 class Timeline(msgspec.Struct, frozen=True):
@@ -171,64 +158,6 @@ class Timeline(msgspec.Struct, frozen=True):
             for one in self.waiting
         ]
         return plain
-
-    def render(self) -> RenderableType:
-        """Render it for a terminal: a heading, the steps as bars over time, the events."""
-        now_ms = time.time_ns() // 1_000_000
-        bars: list[RenderableType] = [Text(), Waterfall(self, now_ms)] if self.steps else []
-        return Group(
-            self._heading(now_ms),
-            *bars,
-            Text(),
-            event_lines(self.events, self.began_ms),
-            *map(Text, self.notes),
-        )
-
-    def _heading(self, now_ms: int) -> Text:
-        style = _STATE_STYLES.get(self.state, "")
-        heading = Text.assemble(
-            (self.transaction, "bold"),
-            "  ",
-            (self.state, style),
-            f"  {self.saga} version {self.version}",
-            f"\nkey {self.key}",
-            f"  business key {self.business_key}" if self.business_key else "",
-            f"\nbegan {iso(self.began_ms)}  {self._took(now_ms)}",
-        )
-        if self.trace_id:
-            heading.append(f"\ntrace {self.trace_id}{'' if self.sampled else '  (not sampled)'}")
-        if self.code:
-            where = f" at {self.service}, step {self.step}" if self.service else ""
-            heading.append(f"\n{self.decision} {self.code}{where}: {self.message}", style="red")
-        for one in self.parked:
-            where = f"step {one.step} " if one.step else ""
-            heading.append(
-                f"\nparked: {where}{one.code}: {redact(one.message)}", style="bold yellow"
-            )
-        for one in self.waiting:
-            waited = format_duration(max(now_ms - one.at_ms, 0))
-            heading.append(
-                f"\nwaiting: step {one.step} since {iso(one.at_ms)} ({waited}): "
-                f"{redact(one.message)}",
-                style="cyan",
-            )
-        return heading
-
-    def _took(self, now_ms: int) -> str:
-        """Say how long it took, or has taken so far."""
-        if not self.decided_ms:
-            undecided = format_duration(max(now_ms - self.began_ms, 0))
-            return f"undecided for {undecided}, deadline {iso(self.deadline_ms)}"
-        decided = f"decided after {format_duration(max(self.decided_ms - self.began_ms, 0))}"
-        ended = (
-            f"ended after {format_duration(max(self.ended_ms - self.began_ms, 0))}"
-            if self.ended_ms
-            else "not ended yet"
-        )
-        recovered = (
-            f", {self.recoveries} shard crashes without progress" if self.recoveries > 1 else ""
-        )
-        return f"{decided}, {ended}{recovered}"
 
 
 def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
@@ -306,6 +235,19 @@ def join_timeline(
     )
 
 
+def tracebacks_of(found: Timeline, logs: Path) -> list[Traceback]:
+    """The last traceback of every step that raised, unless the transaction has committed.
+
+    Args:
+        found: the transaction.
+        logs: the directory of the event logs.
+    """
+    is_refused = found.code and found.code not in CATALOGUE
+    if is_refused or (found.ended_ms and found.decision == "COMMIT"):
+        return []
+    return newest_tracebacks(logs, found.transaction, found.began_ms)
+
+
 def log_events(stored: StoredRecord) -> Iterator[Ranked]:
     """Yield the event of a record, with its rank among events of the same millisecond."""
     record: Record = stored.record
@@ -366,38 +308,6 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
         )
     elif isinstance(record, Ended):
         yield _DECIDED_RANK + 2, TimelineEvent(stored.at_ms, LOG_SOURCE, "ended")
-
-
-def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
-    """List events, one a line; a message that an earlier event has is not repeated.
-
-    Args:
-        events: in the order to show.
-        began_ms: when the transaction began, in Unix ms.
-    """
-    rows, reasons, shown = [], [], set[str]()
-    for one in events:
-        after = (
-            f"{'+' if one.at_ms >= began_ms else '-'}{format_duration(abs(one.at_ms - began_ms))}"
-        )
-        rows.append(
-            (
-                _clock(one.at_ms, began_ms),
-                after,
-                one.source,
-                one.step,
-                str(one.attempts or ""),
-                one.what,
-            )
-        )
-        reasons.append(f"{one.code}  {'' if one.message in shown else one.message}".strip())
-        shown.add(one.message)
-    return ReasonLines(
-        ("time", "after", "source", "step", "tries", "what", "code  message"),
-        rows,
-        reasons,
-        right=1,
-    )
 
 
 def _identified(log: LogReader, text: str, notes: list[str]) -> str:
@@ -526,12 +436,6 @@ def _json(value: Any) -> Any:
     return value
 
 
-def _clock(at_ms: int, began_ms: int) -> str:
-    """Return the time of day, with the date where the heading has another date."""
-    day, _, clock = iso(at_ms).partition("T")
-    return clock if day == iso(began_ms).partition("T")[0] else iso(at_ms)
-
-
 class Phase(StrEnum):
     """What a step does during a span."""
 
@@ -611,7 +515,7 @@ def _spans(step: StepView, steps: Mapping[str, StepView], times: _Times) -> Iter
     )
     if ready_ms > times.begun_ms:
         yield Span(Phase.WAIT, times.begun_ms, ready_ms, not could_start and not times.decided_ms)
-    if could_start and not _tombstone(step):
+    if could_start and not step.is_tombstone:
         voted_ms = 0 if step.state == "ASKED" else step.prepared_ms
         yield _span(Phase.PREPARE, ready_ms, voted_ms, times.decided_ms, times.now_ms)
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
@@ -636,12 +540,7 @@ def _perform_spans(step: StepView, steps: Mapping[str, StepView], times: _Times)
 
 
 def _voted_yes(step: StepView) -> bool:
-    return step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and not _tombstone(step)
-
-
-def _tombstone(step: StepView) -> bool:
-    """Return whether the step was rolled back before any prepare arrived."""
-    return step.state == "ROLLED_BACK" and step.request is None
+    return step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and not step.is_tombstone
 
 
 def _span(phase: Phase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
@@ -689,146 +588,3 @@ class Scale:
     def column(self, at_ms: int) -> int:
         """Return the column of one of the times."""
         return self._columns[self._times.index(at_ms)]
-
-
-_GLYPHS = {
-    Phase.WAIT: ("·", "."),
-    Phase.PREPARE: ("░", "-"),
-    Phase.HELD: ("▒", "="),
-    Phase.COMMIT: ("█", "#"),
-    Phase.ROLLBACK: ("◄", "<"),
-    Phase.PERFORM: ("■", "*"),
-}
-_STYLES = {
-    Phase.WAIT: "dim",
-    Phase.PREPARE: "cyan",
-    Phase.HELD: "blue",
-    Phase.COMMIT: "green",
-    Phase.ROLLBACK: "red",
-    Phase.PERFORM: "magenta",
-}
-_PARKED = ("!", "bold yellow")
-
-
-class Waterfall:
-    """A rich renderable with a bar for each step, as wide as the console has room for.
-
-    Args:
-        view: the transaction.
-        now_ms: Unix ms, the end of what has not ended yet.
-    """
-
-    def __init__(self, view: Timeline, now_ms: int) -> None:
-        self._view, self._lanes = view, lanes(view, now_ms)
-        times = {
-            time
-            for lane in self._lanes
-            for span in lane.spans
-            for time in (span.from_ms, span.to_ms)
-        }
-        times |= {time for lane in self._lanes for time in lane.parked_ms}
-        times |= {view.began_ms, view.decided_ms or view.began_ms, view.ended_ms or view.began_ms}
-        self._times = {max(time, view.began_ms) for time in times}
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Render for the console's width, without Unicode where it has none."""
-        plain = not options.encoding.lower().startswith("utf")
-        longest = [
-            max((len(text) for text in texts), default=0)
-            for texts in ([one.step for one in self._lanes], [one.service for one in self._lanes])
-        ]
-        yield self._bars(
-            min(max(options.max_width - _OTHER_COLUMNS - sum(longest), BAR_MIN), BAR_MAX),
-            plain=plain,
-        )
-
-    def _bars(self, width: int, *, plain: bool) -> RenderableType:
-        # Every phase gets a column, however short it was; the last ones need room for that.
-        scale = Scale(self._times, width - 4)
-        end = format_duration(max(self._times) - self._view.began_ms)
-        table = Table(box=None, pad_edge=False, header_style="bold")
-        table.add_column("step", no_wrap=True)
-        table.add_column("service", no_wrap=True)
-        table.add_column(f"0{end:>{width - 1}}", no_wrap=True, width=width)
-        for header in ("voted", "done", "tries"):
-            table.add_column(header, no_wrap=True, justify="right")
-        table.add_column("state", overflow="fold")
-        table.add_row("", "", self._marks(scale, width), "", "", "", "")
-        for lane, step in zip(self._lanes, self._view.steps, strict=True):
-            table.add_row(
-                Text(lane.step),
-                Text(lane.service),
-                _bar(lane, scale, width, self._view.began_ms, plain=plain),
-                *self._details(step),
-            )
-        return Group(table, self._legend(compressed=scale.compressed, plain=plain))
-
-    def _marks(self, scale: Scale, width: int) -> Text:
-        """Mark when it was decided and ended; where these are close, one label is on the left."""
-        decision = self._view.decision
-        decided, ended = (
-            scale.column(max(at_ms, self._view.began_ms)) if at_ms else None
-            for at_ms in (self._view.decided_ms, self._view.ended_ms)
-        )
-        if decided is None:
-            return Text()
-        if ended is None:
-            return Text(" " * min(decided, width - len(f"|{decision}")) + f"|{decision}", "dim")
-        ended = min(ended, width - len("|ended"))
-        if decided + len(decision) < ended:
-            marks = " " * decided + f"|{decision}"
-        else:
-            decided = max(min(decided, ended), len(decision))
-            ended = max(decided, ended)
-            marks = f"{decision:>{decided}}" + "|" * (decided < ended)
-        return Text(f"{marks:<{ended}}|ended", "dim")
-
-    def _details(self, step: StepView) -> list[Text]:
-        began_ms = self._view.began_ms
-        voted = (
-            step.prepared_ms
-            and step.state != "ASKED"
-            and not step.after_commit
-            and not _tombstone(step)
-        )
-        done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
-        done = f"+{format_duration(done_ms - began_ms)}" if done_ms else ""
-        waits = any(one.step == step.step for one in self._view.waiting)
-        mark = "parked" if self._is_parked(step.step) else "waiting" if waits else ""
-        state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
-        return [
-            Text(f"+{format_duration(step.prepared_ms - began_ms)}" if voted else ""),
-            Text(done),
-            Text(str(step.attempts or "")),
-            Text(state),
-        ]
-
-    def _is_parked(self, step: str) -> bool:
-        return any(one.step == step for one in self._view.parked)
-
-    def _legend(self, *, compressed: bool, plain: bool) -> Text:
-        present = {span.phase for lane in self._lanes for span in lane.spans}
-        legend = Text()
-        for phase in Phase:
-            if phase in present:
-                legend.append(_GLYPHS[phase][plain], _STYLES[phase])
-                legend.append(f" {phase.value}  ")
-        if any(lane.parked_ms for lane in self._lanes):
-            legend.append(*_PARKED)
-            legend.append(" parked  ")
-        if compressed:
-            legend.append("(not to scale: long gaps are shortened)", "dim")
-        return legend
-
-
-def _bar(lane: Lane, scale: Scale, width: int, began_ms: int, *, plain: bool) -> Text:
-    cells: list[tuple[str, str]] = [(" ", "")] * width
-    cursor = 0
-    for span in lane.spans:
-        first = max(scale.column(max(span.from_ms, began_ms)), cursor)
-        last = max(scale.column(max(span.to_ms, began_ms)), first + (span.phase is not Phase.WAIT))
-        cursor = min(last, width)
-        cells[first:cursor] = [(_GLYPHS[span.phase][plain], _STYLES[span.phase])] * (cursor - first)
-    for at_ms in lane.parked_ms:
-        cells[min(scale.column(max(at_ms, began_ms)), width - 1)] = _PARKED
-    return Text.assemble(*cells[:width])

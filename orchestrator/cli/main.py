@@ -14,10 +14,11 @@ from raytx.orchestrator.cli.lifecycle import down, parse_settings, reload, up
 from raytx.orchestrator.cli.operate import acts, cancel, pause, resolve, resume, retry
 from raytx.orchestrator.cli.prove import prove
 from raytx.orchestrator.cli.query import query
+from raytx.orchestrator.cli.show import show
 from raytx.orchestrator.cli.status import metrics, status
 from raytx.orchestrator.cli.submit import submit
 from raytx.orchestrator.cli.top import top
-from raytx.orchestrator.cli.transactions import audit, list_transactions, show, watch
+from raytx.orchestrator.cli.transactions import audit, list_transactions, watch
 from raytx.orchestrator.cli.web import console, serve
 from raytx.orchestrator.telemetry.event_log import redact_user_lines
 

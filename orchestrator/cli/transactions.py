@@ -1,4 +1,4 @@
-"""`raytx list`, `show`, `watch` and `audit`: read transactions, with the deployment up or down."""
+"""`raytx list`, `watch` and `audit`: read transactions, with the deployment up or down."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
-from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
@@ -24,7 +23,6 @@ from raytx.orchestrator.cli.options import (
     Data,
     Filters,
     Json,
-    TransactionId,
     existing,
     import_app,
     with_filters,
@@ -153,32 +151,6 @@ def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
     return reasons + [
         (parked.code, f"{parked.service}/{parked.step}".strip("/")) for parked in one.parked_steps
     ]
-
-
-def show(
-    context: typer.Context,
-    transaction: TransactionId,
-    *,
-    data: Data = DATA_DEFAULT,
-    app: AppPath = None,
-    as_json: Json = False,
-) -> None:
-    """Show the timeline of one transaction, and the traceback if a service's code raised.
-
-    It works with the deployment up or down.
-
-    Example: raytx show 01a20528b877ed0000000100000003e2
-    """
-    with report_errors(as_json=as_json):
-        from raytx.orchestrator.admin.timeline import timeline  # noqa: PLC0415
-        from raytx.orchestrator.admin.tracebacks import tracebacks_of  # noqa: PLC0415
-
-        place = existing(data)
-        found = timeline(place.path, import_app(place, app, str(context.obj)), transaction)
-        failed = tracebacks_of(found, place.path / "logs")
-        plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
-        texts = [Text(f"\nstep {one.step}, attempt {one.attempt}:\n{one.text}") for one in failed]
-        print_result(plain, Group(found.render(), *texts), as_json=as_json)
 
 
 @with_filters

@@ -14,8 +14,7 @@ import msgspec
 
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
-from raytx.orchestrator.admin.timeline import timeline
-from raytx.orchestrator.admin.tracebacks import tracebacks_of
+from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -31,10 +30,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raytx.orchestrator.admin.timeline import Timeline
-    from raytx.orchestrator.admin.tracebacks import Traceback
     from raytx.orchestrator.core.records import Pause
     from raytx.orchestrator.runtime.app import App
     from raytx.orchestrator.storage.log_rows import StoredAct
+    from raytx.orchestrator.telemetry.event_log import Traceback
 
 PARKED_MAX = 200
 LIMIT_DEFAULT = 50

@@ -18,7 +18,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-
     from starlette.requests import Request
     from starlette.types import ASGIApp
 

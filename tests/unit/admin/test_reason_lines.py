@@ -7,8 +7,9 @@ import io
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.admin.timeline import TimelineEvent, event_lines
+from raytx.orchestrator.admin.timeline import TimelineEvent
 from raytx.orchestrator.cli.output import outcome_lines
+from raytx.orchestrator.cli.show import event_lines
 
 NOW = 1_741_435_200_000
 

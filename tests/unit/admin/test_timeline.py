@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from rich.console import Console
 
 from raytx.orchestrator.admin.timeline import Timeline, join_timeline
+from raytx.orchestrator.cli.show import render
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import (
     Begun,
@@ -310,5 +311,5 @@ def test_for_a_transaction_that_is_only_in_a_ledger_the_error_suggests_the_audit
 
 def rendered(view: Timeline) -> str:
     sheet = io.StringIO()
-    Console(file=sheet, width=200).print(view.render())
+    Console(file=sheet, width=200).print(render(view))
     return sheet.getvalue()

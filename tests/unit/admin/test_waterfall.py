@@ -17,9 +17,9 @@ from raytx.orchestrator.admin.timeline import (
     StepView,
     Timeline,
     TimelineEvent,
-    Waterfall,
     lanes,
 )
+from raytx.orchestrator.cli.show import Waterfall
 from raytx.orchestrator.core.records import Parked
 
 BEGAN = 1_700_000_000_000

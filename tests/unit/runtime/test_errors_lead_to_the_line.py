@@ -21,7 +21,6 @@ from raytx.actors.runtime.actor import ServiceProcess
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.admin.tracebacks import newest_tracebacks
 from raytx.orchestrator.core.messages import ClientBatch, Command, Kind, Status, SubmitRequest
 from raytx.orchestrator.core.records import Decided, encode
 from raytx.orchestrator.core.saga import Context, Saga, Step, encode_plain
@@ -30,7 +29,7 @@ from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.orchestrator.telemetry.event_log import configure_logging, newest_tracebacks
 from raytx.orchestrator.testing import check_app
 from raytx.orchestrator.testing.run_all import Plan, run_all
 from unit.actors.test_actor import Rig

@@ -1,0 +1,305 @@
+"""`raytx show`: prints one transaction as a heading, a bar for each step, and its events."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+import typer
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.table import Table
+from rich.text import Text
+
+from raytx.orchestrator.admin.number_text import format_duration
+from raytx.orchestrator.admin.timeline import (
+    Lane,
+    Phase,
+    Scale,
+    StepView,
+    Timeline,
+    TimelineEvent,
+    lanes,
+    timeline,
+    tracebacks_of,
+)
+from raytx.orchestrator.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    Data,
+    Json,
+    TransactionId,
+    existing,
+    import_app,
+)
+from raytx.orchestrator.cli.output import ReasonLines, print_result, report_errors
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.values.redaction import redact
+
+_STATE_STYLES = {
+    "COMMITTED": "green",
+    "ABORTED": "red",
+    "PREPARING": "yellow",
+    "COMMITTING": "yellow",
+    "ABORTING": "yellow",
+}
+BAR_MIN, BAR_MAX = 16, 64
+# Width of the columns beside names and bar.
+_OTHER_COLUMNS = 44
+_GLYPHS = {
+    Phase.WAIT: ("·", "."),
+    Phase.PREPARE: ("░", "-"),
+    Phase.HELD: ("▒", "="),
+    Phase.COMMIT: ("█", "#"),
+    Phase.ROLLBACK: ("◄", "<"),
+    Phase.PERFORM: ("■", "*"),
+}
+_STYLES = {
+    Phase.WAIT: "dim",
+    Phase.PREPARE: "cyan",
+    Phase.HELD: "blue",
+    Phase.COMMIT: "green",
+    Phase.ROLLBACK: "red",
+    Phase.PERFORM: "magenta",
+}
+_PARKED = ("!", "bold yellow")
+
+
+def show(
+    context: typer.Context,
+    transaction: TransactionId,
+    *,
+    data: Data = DATA_DEFAULT,
+    app: AppPath = None,
+    as_json: Json = False,
+) -> None:
+    """Show the timeline of one transaction, and the traceback if a service's code raised.
+
+    It works with the deployment up or down.
+
+    Example: raytx show 01a20528b877ed0000000100000003e2
+    """
+    with report_errors(as_json=as_json):
+        place = existing(data)
+        found = timeline(place.path, import_app(place, app, str(context.obj)), transaction)
+        failed = tracebacks_of(found, place.path / "logs")
+        plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
+        texts = [Text(f"\nstep {one.step}, attempt {one.attempt}:\n{one.text}") for one in failed]
+        print_result(plain, Group(render(found), *texts), as_json=as_json)
+
+
+def render(view: Timeline) -> RenderableType:
+    """Render it for a terminal: a heading, the steps as bars over time, the events."""
+    now_ms = time.time_ns() // 1_000_000
+    bars: list[RenderableType] = [Text(), Waterfall(view, now_ms)] if view.steps else []
+    return Group(
+        _heading(view, now_ms),
+        *bars,
+        Text(),
+        event_lines(view.events, view.began_ms),
+        *map(Text, view.notes),
+    )
+
+
+def _heading(view: Timeline, now_ms: int) -> Text:
+    style = _STATE_STYLES.get(view.state, "")
+    heading = Text.assemble(
+        (view.transaction, "bold"),
+        "  ",
+        (view.state, style),
+        f"  {view.saga} version {view.version}",
+        f"\nkey {view.key}",
+        f"  business key {view.business_key}" if view.business_key else "",
+        f"\nbegan {iso(view.began_ms)}  {_took(view, now_ms)}",
+    )
+    if view.trace_id:
+        heading.append(f"\ntrace {view.trace_id}{'' if view.sampled else '  (not sampled)'}")
+    if view.code:
+        where = f" at {view.service}, step {view.step}" if view.service else ""
+        heading.append(f"\n{view.decision} {view.code}{where}: {view.message}", style="red")
+    for one in view.parked:
+        where = f"step {one.step} " if one.step else ""
+        heading.append(f"\nparked: {where}{one.code}: {redact(one.message)}", style="bold yellow")
+    for one in view.waiting:
+        waited = format_duration(max(now_ms - one.at_ms, 0))
+        heading.append(
+            f"\nwaiting: step {one.step} since {iso(one.at_ms)} ({waited}): {redact(one.message)}",
+            style="cyan",
+        )
+    return heading
+
+
+def _took(view: Timeline, now_ms: int) -> str:
+    """Say how long it took, or has taken so far."""
+    if not view.decided_ms:
+        undecided = format_duration(max(now_ms - view.began_ms, 0))
+        return f"undecided for {undecided}, deadline {iso(view.deadline_ms)}"
+    decided = f"decided after {format_duration(max(view.decided_ms - view.began_ms, 0))}"
+    ended = (
+        f"ended after {format_duration(max(view.ended_ms - view.began_ms, 0))}"
+        if view.ended_ms
+        else "not ended yet"
+    )
+    recovered = f", {view.recoveries} shard crashes without progress" if view.recoveries > 1 else ""
+    return f"{decided}, {ended}{recovered}"
+
+
+def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
+    """List events, one a line; a message that an earlier event has is not repeated.
+
+    Args:
+        events: in the order to show.
+        began_ms: when the transaction began, in Unix ms.
+    """
+    rows, reasons, shown = [], [], set[str]()
+    for one in events:
+        after = (
+            f"{'+' if one.at_ms >= began_ms else '-'}{format_duration(abs(one.at_ms - began_ms))}"
+        )
+        rows.append(
+            (
+                _clock(one.at_ms, began_ms),
+                after,
+                one.source,
+                one.step,
+                str(one.attempts or ""),
+                one.what,
+            )
+        )
+        reasons.append(f"{one.code}  {'' if one.message in shown else one.message}".strip())
+        shown.add(one.message)
+    return ReasonLines(
+        ("time", "after", "source", "step", "tries", "what", "code  message"),
+        rows,
+        reasons,
+        right=1,
+    )
+
+
+def _clock(at_ms: int, began_ms: int) -> str:
+    """Return the time of day, with the date where the heading has another date."""
+    day, _, clock = iso(at_ms).partition("T")
+    return clock if day == iso(began_ms).partition("T")[0] else iso(at_ms)
+
+
+class Waterfall:
+    """A rich renderable with a bar for each step, as wide as the console has room for.
+
+    Args:
+        view: the transaction.
+        now_ms: Unix ms, the end of what has not ended yet.
+    """
+
+    def __init__(self, view: Timeline, now_ms: int) -> None:
+        self._view, self._lanes = view, lanes(view, now_ms)
+        times = {
+            time
+            for lane in self._lanes
+            for span in lane.spans
+            for time in (span.from_ms, span.to_ms)
+        }
+        times |= {time for lane in self._lanes for time in lane.parked_ms}
+        times |= {view.began_ms, view.decided_ms or view.began_ms, view.ended_ms or view.began_ms}
+        self._times = {max(time, view.began_ms) for time in times}
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Render for the console's width, without Unicode where it has none."""
+        plain = not options.encoding.lower().startswith("utf")
+        longest = [
+            max((len(text) for text in texts), default=0)
+            for texts in ([one.step for one in self._lanes], [one.service for one in self._lanes])
+        ]
+        yield self._bars(
+            min(max(options.max_width - _OTHER_COLUMNS - sum(longest), BAR_MIN), BAR_MAX),
+            plain=plain,
+        )
+
+    def _bars(self, width: int, *, plain: bool) -> RenderableType:
+        # Every phase gets a column, however short it was; the last ones need room for that.
+        scale = Scale(self._times, width - 4)
+        end = format_duration(max(self._times) - self._view.began_ms)
+        table = Table(box=None, pad_edge=False, header_style="bold")
+        table.add_column("step", no_wrap=True)
+        table.add_column("service", no_wrap=True)
+        table.add_column(f"0{end:>{width - 1}}", no_wrap=True, width=width)
+        for header in ("voted", "done", "tries"):
+            table.add_column(header, no_wrap=True, justify="right")
+        table.add_column("state", overflow="fold")
+        table.add_row("", "", self._marks(scale, width), "", "", "", "")
+        for lane, step in zip(self._lanes, self._view.steps, strict=True):
+            table.add_row(
+                Text(lane.step),
+                Text(lane.service),
+                _bar(lane, scale, width, self._view.began_ms, plain=plain),
+                *self._details(step),
+            )
+        return Group(table, self._legend(compressed=scale.compressed, plain=plain))
+
+    def _marks(self, scale: Scale, width: int) -> Text:
+        """Mark when it was decided and ended; where these are close, one label is on the left."""
+        decision = self._view.decision
+        decided, ended = (
+            scale.column(max(at_ms, self._view.began_ms)) if at_ms else None
+            for at_ms in (self._view.decided_ms, self._view.ended_ms)
+        )
+        if decided is None:
+            return Text()
+        if ended is None:
+            return Text(" " * min(decided, width - len(f"|{decision}")) + f"|{decision}", "dim")
+        ended = min(ended, width - len("|ended"))
+        if decided + len(decision) < ended:
+            marks = " " * decided + f"|{decision}"
+        else:
+            decided = max(min(decided, ended), len(decision))
+            ended = max(decided, ended)
+            marks = f"{decision:>{decided}}" + "|" * (decided < ended)
+        return Text(f"{marks:<{ended}}|ended", "dim")
+
+    def _details(self, step: StepView) -> list[Text]:
+        began_ms = self._view.began_ms
+        voted = (
+            step.prepared_ms
+            and step.state != "ASKED"
+            and not step.after_commit
+            and not step.is_tombstone
+        )
+        done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
+        done = f"+{format_duration(done_ms - began_ms)}" if done_ms else ""
+        waits = any(one.step == step.step for one in self._view.waiting)
+        mark = "parked" if self._is_parked(step.step) else "waiting" if waits else ""
+        state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
+        return [
+            Text(f"+{format_duration(step.prepared_ms - began_ms)}" if voted else ""),
+            Text(done),
+            Text(str(step.attempts or "")),
+            Text(state),
+        ]
+
+    def _is_parked(self, step: str) -> bool:
+        return any(one.step == step for one in self._view.parked)
+
+    def _legend(self, *, compressed: bool, plain: bool) -> Text:
+        present = {span.phase for lane in self._lanes for span in lane.spans}
+        legend = Text()
+        for phase in Phase:
+            if phase in present:
+                legend.append(_GLYPHS[phase][plain], _STYLES[phase])
+                legend.append(f" {phase.value}  ")
+        if any(lane.parked_ms for lane in self._lanes):
+            legend.append(*_PARKED)
+            legend.append(" parked  ")
+        if compressed:
+            legend.append("(not to scale: long gaps are shortened)", "dim")
+        return legend
+
+
+def _bar(lane: Lane, scale: Scale, width: int, began_ms: int, *, plain: bool) -> Text:
+    cells: list[tuple[str, str]] = [(" ", "")] * width
+    cursor = 0
+    for span in lane.spans:
+        first = max(scale.column(max(span.from_ms, began_ms)), cursor)
+        last = max(scale.column(max(span.to_ms, began_ms)), first + (span.phase is not Phase.WAIT))
+        cursor = min(last, width)
+        cells[first:cursor] = [(_GLYPHS[span.phase][plain], _STYLES[span.phase])] * (cursor - first)
+    for at_ms in lane.parked_ms:
+        cells[min(scale.column(max(at_ms, began_ms)), width - 1)] = _PARKED
+    return Text.assemble(*cells[:width])
