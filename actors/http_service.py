@@ -25,11 +25,11 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
     HttpAnswer,
+    Signer,
     UnknownEffectError,
     configured_proxy,
     is_http_url,
 )
-from raytx.orchestrator.rpc.signed_messages import Signer
 from raytx.orchestrator.values.codec import describe, field_name, parts_of
 from raytx.orchestrator.values.json_documents import json_form, read_model
 

@@ -24,7 +24,7 @@ from raytx.orchestrator.import_path import source_file_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.redaction import REDACTED, redact
-from raytx.orchestrator.values.secret_fields import Secret
+from raytx.orchestrator.values.value_types import Secret
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

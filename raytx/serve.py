@@ -1,6 +1,5 @@
 """The HTTP API of a deployment, for a web server of your own or for Ray Serve."""
 
-from raytx.orchestrator.serve.app import create_app
-from raytx.orchestrator.serve.ray_serve import ray_serve_app
+from raytx.orchestrator.serve.app import create_app, ray_serve_app
 
 __all__ = ["create_app", "ray_serve_app"]

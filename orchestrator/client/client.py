@@ -14,12 +14,9 @@ from typing import Any, NamedTuple, Self
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.client.app_path import named_app
-from raytx.orchestrator.client.connection import Connection, open_connection
-from raytx.orchestrator.client.data_path import named_directory
-from raytx.orchestrator.client.forking import InheritedConnection
+from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
 from raytx.orchestrator.client.handle import Handle, QueryHandle
-from raytx.orchestrator.client.numpy_values import as_python
+from raytx.orchestrator.client.locate import named_app, named_directory
 from raytx.orchestrator.core.admission import check_deadline, check_key
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.messages import (
@@ -429,3 +426,63 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
             ErrorCode.INVALID_INPUT, "transaction: an id is 32 lower-case hexadecimal digits"
         )
     return "", transaction
+
+
+def as_python(value: Any) -> Any:
+    """Convert values of numpy and pandas to Python's own, without importing either library.
+
+    Returns:
+        The same data; the very same object if it has no such value, or is nested too deeply.
+    """
+    try:
+        return _converted(value, {})
+    except RecursionError:
+        return value
+
+
+def _converted(value: Any, known: dict[int, Any]) -> Any:
+    if isinstance(value, (dict, list, tuple)):
+        if id(value) not in known:
+            # Registered first, in case the value contains itself
+            known[id(value)] = value
+            known[id(value)] = _converted_parts(value, known)
+        return known[id(value)]
+    library = type(value).__module__.partition(".")[0]
+    if library == "numpy":
+        return _from_numpy(value)
+    return _from_pandas(value) if library == "pandas" else value
+
+
+def _converted_parts(
+    value: dict[Any, Any] | list[Any] | tuple[Any, ...], known: dict[int, Any]
+) -> Any:
+    if not isinstance(value, dict):
+        parts = [_converted(item, known) for item in value]
+        return (
+            parts if any(new is not old for new, old in zip(parts, value, strict=True)) else value
+        )
+    keys, items = (
+        [_converted(item, known) for item in part] for part in (value.keys(), value.values())
+    )
+    changed = any(
+        new is not old
+        for new, old in zip((*keys, *items), (*value.keys(), *value.values()), strict=True)
+    )
+    return dict(zip(keys, items, strict=True)) if changed else value
+
+
+def _from_numpy(value: Any) -> Any:
+    kind = getattr(getattr(value, "dtype", None), "kind", "")
+    # Python's times have no nanoseconds: numpy would return a plain number
+    if kind and kind in "mM":
+        value = value.astype(f"{'timedelta' if kind == 'm' else 'datetime'}64[us]")
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _from_pandas(value: Any) -> Any:
+    if type(value).__name__ in ("NaTType", "NAType"):
+        return None
+    for name in ("to_pydatetime", "to_pytimedelta"):
+        if hasattr(value, name):
+            return getattr(value, name)()
+    return value

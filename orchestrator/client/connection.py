@@ -5,11 +5,13 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
 import threading
 import time
 import uuid
-from collections.abc import Callable, Coroutine, Hashable, Iterable
+from collections import deque
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -17,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import msgspec
 import uvloop
 
-from raytx.orchestrator.client.admission_queue import AdmissionQueue
 from raytx.orchestrator.client.handle import Handle, from_message
 from raytx.orchestrator.client.query_sender import QuerySender
 from raytx.orchestrator.core.ids import partition_of, partition_of_key
@@ -61,12 +62,19 @@ CANCEL_S_MAX = 2.0
 # A call to a shard stays open until some transaction has its outcome: gather for about as long as
 # one takes
 GATHER_S_MAX = 0.005
+# How many deadlines of settled requests stay in the heap, in addition to as many as requests wait
+_STALE_ENDS_MAX = 1_000
+
+# A shard and a saga, since a shard may be full for one saga only
+Slot = tuple[int, str]
 
 T = TypeVar("T")
 Request = SubmitRequest | CancelRequest | LookupRequest | ActRequest
 _OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 # The number of a request and of its answer
 _NUMBER = attrgetter("number")
+# Never freed: their event loops would close what the kernel shares with the parent
+_KEPT: list[object] = []
 # Bound once, since they are compared for every outcome
 _RETRY, _REJECTED = OutcomeStatus.RETRY, OutcomeStatus.REJECTED
 
@@ -522,6 +530,83 @@ class Connection:
             caller.resend(numbers)
 
 
+class AdmissionQueue:
+    """Queues submits for each shard and saga, oldest first, on the client's event loop.
+
+    Args:
+        full_until_s: until when a shard has no room for a saga, as it has reported; without an
+            entry it has room.
+    """
+
+    def __init__(self, full_until_s: Mapping[Slot, float]) -> None:
+        self._full_until_s = full_until_s
+        self._queues: dict[Slot, deque[SubmitRequest]] = {}
+        # By number, until the request is settled: a sent one may be refused and wait again
+        self._requests: dict[int, tuple[Slot, SubmitRequest, float]] = {}
+        # A heap of (end, number)
+        self._deadlines: list[tuple[float, int]] = []
+        self._queued: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._queued)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._requests
+
+    def add(self, slot: Slot, request: SubmitRequest, end_s: float) -> None:
+        """Queue a request until there is room, or until `end_s`."""
+        if len(self._deadlines) > 2 * len(self._requests) + _STALE_ENDS_MAX:
+            self._deadlines = sorted(
+                (end, number) for number, (_, _, end) in self._requests.items()
+            )
+        self._requests[request.number] = (slot, request, end_s)
+        heapq.heappush(self._deadlines, (end_s, request.number))
+        self._queues.setdefault(slot, deque()).append(request)
+        self._queued.add(request.number)
+
+    def put_back(self, number: int, now_s: float) -> bool:
+        """Queue a refused request again; returns False if its time is over."""
+        slot, request, end_s = self._requests[number]
+        if now_s >= end_s:
+            return False
+        self._queues.setdefault(slot, deque()).appendleft(request)
+        self._queued.add(number)
+        return True
+
+    def forget(self, number: int) -> None:
+        """Drop a request that nobody waits for any more."""
+        self._requests.pop(number, None)
+        self._queued.discard(number)
+
+    def take(self, count: int, now_s: float) -> list[SubmitRequest]:
+        """Take at most `count` requests for which there may be room now."""
+        taken: list[SubmitRequest] = []
+        for slot, queue in list(self._queues.items()):
+            while queue and len(taken) < count and self._full_until_s.get(slot, 0.0) <= now_s:
+                request = queue.popleft()
+                if request.number in self._queued:
+                    self._queued.discard(request.number)
+                    taken.append(request)
+            if not queue:
+                del self._queues[slot]
+        return taken
+
+    def take_ended(self, now_s: float) -> list[int]:
+        """Drop the requests whose time is over; returns their numbers."""
+        ended = []
+        while self._deadlines and self._deadlines[0][0] <= now_s:
+            _, number = heapq.heappop(self._deadlines)
+            if number in self._queued:
+                self.forget(number)
+                ended.append(number)
+        return ended
+
+    def next_s(self, now_s: float) -> float:
+        """Return when to look again if no answer comes before; usually an answer makes room."""
+        untils = (self._full_until_s.get(slot, 0.0) for slot in self._queues)
+        return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
+
+
 class _ShardChannel(Channel[Request, OutcomeMessage]):
     """A connection's requests to one shard, and their outcomes."""
 
@@ -568,3 +653,39 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
 
     def repeated(self, keys: Iterable[Hashable]) -> None:
         self._connection._in_doubt.update(keys)
+
+
+class InheritedConnection:
+    """Replaces a client's connection in a forked process, until the client is used there.
+
+    A forked process has the memory of its parent, but none of its threads. Its copy of an open
+    client would never get an answer, and would write to the deployment in the parent's name.
+
+    Args:
+        parent: the connection that goes on in the parent.
+        reopen: opens a connection of this process, and has the client use it.
+    """
+
+    waiting = 0
+
+    def __init__(
+        self, parent: Connection | InheritedConnection, reopen: Callable[[], Connection]
+    ) -> None:
+        _KEPT.append(parent)
+        self._reopen, self._lock = reopen, threading.Lock()
+        self._own: Connection | None = None
+        self._closed = False
+
+    def __getattr__(self, name: str) -> Any:
+        with self._lock:
+            if self._closed:
+                raise IndefiniteError(ErrorCode.UNREACHABLE, "this client is closed")
+            if self._own is None:
+                self._own = self._reopen()
+        return getattr(self._own, name)
+
+    def close(self) -> bool:
+        """Open no connection any more; the parent's stays open."""
+        with self._lock:
+            self._closed = True
+        return self._own.close() if self._own is not None else False

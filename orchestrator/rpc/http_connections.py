@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import binascii
 import codecs
 import gzip
+import hashlib
+import hmac
 import io
 import ipaddress
 import os
@@ -20,7 +23,7 @@ from email.utils import parsedate_to_datetime
 from functools import partial
 from importlib.metadata import version
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from raytx.orchestrator.core.retry import RETRY_AFTER_MS_MAX
@@ -42,6 +45,8 @@ CONNECT_S_MAX = 5.0
 IDLE_S_MAX = 4.0
 # Not HTTP_PROXY and NO_PROXY: they are often set for a whole machine, for other programs
 PROXY_VARIABLE, NO_PROXY_VARIABLE = "RAYTX_PROXY", "RAYTX_NO_PROXY"
+SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - no secret
+SECRET_BYTES_MIN: Final = 24
 
 
 class UnknownEffectError(IndefiniteError):
@@ -199,6 +204,46 @@ class Connections:
         else:
             async with self._given:
                 yield partial(_exchange, self._given)
+
+
+class Signer:
+    """Signs messages as Standard Webhooks specifies (https://www.standardwebhooks.com).
+
+    Args:
+        secret: `whsec_` and 24 random bytes or more, in base64.
+
+    Raises:
+        DefiniteError: E_CONFIG: the secret has another form, or is too short.
+    """
+
+    def __init__(self, secret: str) -> None:
+        try:
+            self._key = base64.b64decode(secret.strip().removeprefix(SECRET_PREFIX), validate=True)
+        except (binascii.Error, ValueError):
+            self._key = b""
+        if len(self._key) < SECRET_BYTES_MIN:
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"the secret that signs messages must be {SECRET_PREFIX} and at least "
+                f"{SECRET_BYTES_MIN} random bytes in base64: make one with "
+                f'`echo "{SECRET_PREFIX}$(openssl rand -base64 32)"`',
+            )
+
+    def headers(self, identity: str, at_s: int, body: bytes) -> dict[str, str]:
+        """The headers that a signed message has.
+
+        Args:
+            identity: of the message, the same for all attempts to send it.
+            at_s: when this attempt is made, Unix s.
+            body: what is sent.
+        """
+        signed = b".".join((identity.encode(), str(at_s).encode(), body))
+        signature = base64.b64encode(hmac.digest(self._key, signed, hashlib.sha256)).decode()
+        return {
+            "webhook-id": identity,
+            "webhook-timestamp": str(at_s),
+            "webhook-signature": f"v1,{signature}",
+        }
 
 
 def is_http_url(url: str) -> bool:

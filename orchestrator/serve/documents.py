@@ -21,7 +21,7 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import REDACTED, redact
-from raytx.orchestrator.values.secret_fields import Secret
+from raytx.orchestrator.values.value_types import Secret
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

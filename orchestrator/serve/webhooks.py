@@ -26,8 +26,12 @@ import msgspec
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.rpc.http_connections import Connections, configured_proxy, is_http_url
-from raytx.orchestrator.rpc.signed_messages import Signer
+from raytx.orchestrator.rpc.http_connections import (
+    Connections,
+    Signer,
+    configured_proxy,
+    is_http_url,
+)
 from raytx.orchestrator.serve.documents import Event, as_document, encode
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import WEBHOOKS

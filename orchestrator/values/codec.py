@@ -29,10 +29,11 @@ from pydantic_core import (
 from pydantic_core.core_schema import no_info_before_validator_function
 
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, NESTING_MAX, clipped
-from raytx.orchestrator.values.secret_fields import Secret, encode_secret
 from raytx.orchestrator.values.value_types import (
     INT_MAX,
     INT_MIN,
+    Secret,
+    encode_secret,
     encode_with_types,
     is_native,
     read_extension,

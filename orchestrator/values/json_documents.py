@@ -22,8 +22,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.codec import fail_fast_reader, field_name, input_reader, parts_of
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
-from raytx.orchestrator.values.secret_fields import Secret
-from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN
+from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

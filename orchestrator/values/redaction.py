@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from raytx.orchestrator.limits import NESTING_MAX, escape_control_characters
-from raytx.orchestrator.values.secret_fields import Secret
+from raytx.orchestrator.values.value_types import Secret
 
 REDACTED = "[redacted]"
 _SECRET_KEYS = frozenset(

@@ -1,7 +1,7 @@
 """Stores values of types that msgpack lacks (decimals, dates, sets, enums) as extensions.
 
-So they are read back as what they were. Data of earlier versions has only the two extensions of
-secrets, and reads as before.
+They are read back with their own type. That includes `SecretStr` and `SecretBytes`, so code that
+shows data need not know which fields are secret.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from ormsgpack import (
     OPT_PASSTHROUGH_UUID,
     packb,
 )
-from pydantic import BaseModel
+from pydantic import BaseModel, SecretBytes, SecretStr
 
-from raytx.orchestrator.values.secret_fields import Secret, decode_secret, encode_secret
+Secret = (SecretStr, SecretBytes)
 
-# Codes of the extensions; they are on disk and must not change. 1 and 2 are secrets
+# Codes of the extensions; they are on disk and must not change
+_TEXT, _BYTES = 1, 2
 DATETIME: Final = 3
 _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID, _INT, _BYTEARRAY = range(4, 11)
 _TUPLE, _SET, _FROZENSET, _MAP, _ENUM, _WHOLE = range(11, 17)
@@ -53,6 +54,35 @@ NATIVE_ONLY: Final = (
 
 # How msgpack begins bytes of up to 255, up to 65,535 and more bytes
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
+
+
+def encode_secret(value: Any) -> msgspec.msgpack.Ext:
+    """Make the msgpack extension of a secret; a hook for encoders.
+
+    Raises:
+        TypeError: the value is not a secret, and msgpack has no type for it.
+    """
+    if isinstance(value, SecretStr):
+        return msgspec.msgpack.Ext(_TEXT, value.get_secret_value().encode())
+    if isinstance(value, SecretBytes):
+        return msgspec.msgpack.Ext(_BYTES, value.get_secret_value())
+    raise TypeError(
+        f"a {type(value).__name__} is not plain data: use numbers, text, lists, maps or pydantic "
+        "models"
+    )
+
+
+def decode_secret(code: int, data: memoryview) -> SecretStr | SecretBytes:
+    """Read the secret in a msgpack extension; a hook for decoders.
+
+    Raises:
+        ValueError: it is another extension.
+    """
+    if code == _TEXT:
+        return SecretStr(bytes(data).decode())
+    if code == _BYTES:
+        return SecretBytes(bytes(data))
+    raise ValueError(f"msgpack extension {code} is not known")
 
 
 def is_native(value: Any) -> bool:

@@ -10,13 +10,13 @@ import pytest
 
 from raytx.actors.bank import app as bank
 from raytx.orchestrator import DefiniteError, connect
-from raytx.orchestrator.client.app_path import named_app
+from raytx.orchestrator.client.locate import named_app
 
 SHOP = """
 from raytx import DefiniteError
 from raytx.actors.bank import app as bank
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.client.app_path import named_app
+from raytx.orchestrator.client.locate import named_app
 app = App(services=bank.services, sagas=bank.sagas)
 """
 TELL = """

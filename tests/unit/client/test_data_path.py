@@ -15,7 +15,7 @@ import ray
 from ray.job_config import JobConfig
 
 from raytx.orchestrator import DefiniteError, connect
-from raytx.orchestrator.client.data_path import named_directory
+from raytx.orchestrator.client.locate import named_directory
 
 URL = "postgresql://shop@127.0.0.1/orders"
 UPLOADED = {"working_dir": "gcs://_ray_pkg_0123456789abcdef.zip"}

@@ -12,8 +12,7 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
-from raytx.orchestrator.client.client import _encoded
-from raytx.orchestrator.client.numpy_values import as_python
+from raytx.orchestrator.client.client import _encoded, as_python
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.rpc.signed_messages import Signer
+from raytx.orchestrator.rpc.http_connections import Signer
 
 
 def test_the_signature_is_that_of_the_reference_libraries():

@@ -22,7 +22,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.signed_messages import Signer
+from raytx.orchestrator.rpc.http_connections import Signer
 from raytx.orchestrator.serve import webhooks as module
 from raytx.orchestrator.serve.app import create_app
 from raytx.orchestrator.serve.webhooks import Webhooks
