@@ -24,7 +24,7 @@ from raytx.loadgen.workloads.workload import Workload
 from raytx.orchestrator.cli.main import parse_settings
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import LogLevel, Settings
-from raytx.orchestrator.deploy.ray_head import wait_for_warm_workers
+from raytx.orchestrator.deploy.supervisor.ray_head import wait_for_warm_workers
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.database import open_reader
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables

@@ -30,7 +30,8 @@ from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.loadgen.chaos.recovery_times import is_waited_for
 from raytx.loadgen.chaos.report import ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.thresholds import Limits
-from raytx.orchestrator.deploy.attachment import POLL_S, attach
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer
 

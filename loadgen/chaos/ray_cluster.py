@@ -20,8 +20,8 @@ from typing import Any, Self
 import psutil
 
 from raytx.loadgen.chaos.namespaces import SimulatedMachine
-from raytx.orchestrator.deploy.cluster_checks import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
-from raytx.orchestrator.deploy.ray_head import write_private
+from raytx.orchestrator.deploy.supervisor.ray_head import write_private
+from raytx.orchestrator.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 

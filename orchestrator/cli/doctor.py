@@ -8,10 +8,11 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.database_checks import examine_database
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, print_result
-from raytx.orchestrator.deploy.preflight import Finding, Health, Machine, examine
+from raytx.orchestrator.doctor import Finding, Health
+from raytx.orchestrator.doctor.database import examine_database
+from raytx.orchestrator.doctor.machine import Machine, examine
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -46,7 +47,7 @@ def doctor(
     )
     findings += examine_database(data)
     if address:
-        from raytx.orchestrator.deploy.cluster_checks import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
+        from raytx.orchestrator.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 
         findings += examine_cluster(place, address)
     failed = any(finding.health is Health.BAD for finding in findings)

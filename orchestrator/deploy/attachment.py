@@ -19,13 +19,20 @@ import msgspec
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
-from raytx.orchestrator.deploy.record_watch import RecordWatch
-from raytx.orchestrator.deploy.start_stop import STOP_S_MAX, bring_up
+from raytx.orchestrator.deploy.record import (
+    POLL_S,
+    START_S_MAX,
+    STATUS_S,
+    STOP_S_MAX,
+    RecordWatch,
+    actor_names,
+    unreachable,
+    wait_for_deployment,
+)
+from raytx.orchestrator.deploy.start_stop import bring_up
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.rpc.framing import encode
 from raytx.orchestrator.rpc.gateway import Call
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.runtime.app import App, load_app, same_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
@@ -38,16 +45,12 @@ if TYPE_CHECKING:
     from raytx.orchestrator.runtime.input_shape import Shape
     from raytx.orchestrator.storage.processes import ProcessId
 
-START_S_MAX = 120.0
 # How long an embedded deployment takes to end, once no program uses it
 END_S_MAX = 40.0
 # Starts that may fail in a row because another program holds the directory
 ATTEMPTS_MAX = 5
-STATUS_S = 5.0
 # In addition to what the slowest actor may take
 _ANSWER_S = 1.0
-# Between two reads of `deployment.json`: there is no event when another process changes it
-POLL_S = 0.05
 
 
 class Deployment:
@@ -134,8 +137,7 @@ class Deployment:
             DefiniteError: E_CONFIG: this process is connected to another Ray cluster.
             IndefiniteError: E_UNREACHABLE: the actor does not run now.
         """
-        from raytx.orchestrator.deploy.deployment import find_actor  # noqa: PLC0415 - Ray takes a second to import
-        from raytx.orchestrator.deploy.ray_head import join  # noqa: PLC0415
+        from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
         if not self._joined:
             join(self.address, Path(self.record.token_path) if self.record.token_path else None)
@@ -209,7 +211,7 @@ class Deployment:
     def detach(self) -> None:
         """Leave the deployment's Ray cluster, if this process joined it; the deployment goes on."""
         if self._joined:
-            from raytx.orchestrator.deploy.ray_head import leave  # noqa: PLC0415 - as above
+            from raytx.orchestrator.deploy.supervisor.ray_head import leave  # noqa: PLC0415 - as above
 
             self._joined = False
             leave()
@@ -269,59 +271,6 @@ def attach_or_start(
         _wait_while_taken(place)
 
 
-def wait_for_deployment(place: Place) -> DeploymentRecord:
-    """Return the record of what runs on a data directory, once it serves.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: nothing runs there, or it does not serve in time.
-    """
-    until_s = time.monotonic() + START_S_MAX
-    while True:
-        record = place.running()
-        if record is None:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"no deployment runs on {place.data}: start one (`raytx up`)"
-            )
-        if record.state == "serving":
-            return record
-        if time.monotonic() > until_s:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"the deployment on {place.data} is still starting"
-            )
-        time.sleep(POLL_S)
-
-
-def actor_names(record: DeploymentRecord) -> list[str]:
-    """Return the names of a deployment's actors: the log, the services, the shards."""
-    services = [service_actor(name) for name in record.services]
-    return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
-
-
-def import_app(app_path: str, entries: Sequence[str]) -> App:
-    """Import an app from the places that its deployment imports it from.
-
-    Raises:
-        DefiniteError: E_CONFIG, saying what could not be found.
-    """
-    sys.path.extend(entry for entry in entries if entry not in sys.path)
-    return load_app(app_path)
-
-
-def unreachable(name: str, why: str) -> dict[str, Any]:
-    """Return the status of an actor that does not answer."""
-    role = "orchestrator" if name.startswith("shard-") else name.removeprefix("service-")
-    return {
-        "role": role,
-        "name": name,
-        "pid": None,
-        "node": None,
-        "epoch": None,
-        "state": "unreachable",
-        "restarts": None,
-        "detail": why,
-    }
-
-
 def _attach(place: Place, *, used: bool) -> Deployment:
     record = wait_for_deployment(place)
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
@@ -374,7 +323,7 @@ def _start(
             f"app: nothing ever ran on {place.data}: give the app as package.module:attribute",
         )
     code = "" if app else add_deployed_code(place, app_path)
-    app = app or import_app(app_path, import_path())
+    app = app or load_app(app_path)
     settings = settings or make_settings(**place.settings())
     record, supervisor = bring_up(
         place, app_path, settings, address=address, dashboard=False, embedded=True, code=code

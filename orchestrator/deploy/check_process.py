@@ -18,11 +18,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from raytx.orchestrator.deploy.code_copy import entries_of, fetch_code, start_importer
-from raytx.orchestrator.deploy.definitions import definitions_of, is_unchanged, stored_definitions
 from raytx.orchestrator.deploy.deploy_check import (
     NextRequests,
     check_app,
+    definitions_of,
+    is_unchanged,
     next_requests,
+    stored_definitions,
     unfinished_in,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError

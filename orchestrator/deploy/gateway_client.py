@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION
-from raytx.orchestrator.deploy.record_watch import RecordWatch
+from raytx.orchestrator.deploy.record import RecordWatch
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session
 from raytx.orchestrator.rpc.framing import (

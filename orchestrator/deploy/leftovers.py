@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from raytx.orchestrator.deploy.ray_worker import HEAD_PREFIX
+from raytx.orchestrator.deploy.supervisor.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import Place, stopped
 from raytx.orchestrator.storage.processes import end_all, identify, this_process

@@ -14,9 +14,9 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.deploy.attachment import wait_for_deployment
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
+from raytx.orchestrator.deploy.record import POLL_S, RELOAD_S_MAX, wait_for_deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
@@ -28,11 +28,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.storage.place import DeploymentRecord
 
 RELOAD_SIGNAL = signal.SIGUSR1
-RELOAD_S_MAX = 180.0
 # A file beside the copies, with the name of the copy that was asked for
 _WANTED = "wanted"
-# Between reads of `deployment.json`: there is no event when it changes
-_POLL_S = 0.05
 
 
 def reload_code(
@@ -122,7 +119,7 @@ def _wait(place: Place, before: DeploymentRecord) -> DeploymentRecord:
         record = place.running()
         if record is not None and record.state == "serving" and record.run != before.run:
             return record
-        time.sleep(_POLL_S)
+        time.sleep(POLL_S)
     raise IndefiniteError(
         ErrorCode.UNREACHABLE,
         f"the deployment on {place.data} did not start again: see {place.path}/logs, then "

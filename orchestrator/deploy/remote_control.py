@@ -11,8 +11,7 @@ import psutil
 
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
-from raytx.orchestrator.deploy.reload import RELOAD_S_MAX
-from raytx.orchestrator.deploy.start_stop import KILL_S_MAX, STOP_S_MAX
+from raytx.orchestrator.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
@@ -114,7 +113,7 @@ def _remove_actors(record: DeploymentRecord) -> bool:
     names = (process.info["name"] for process in psutil.process_iter(["name"]))
     if record.own_head or not record.address or "raylet" not in names:
         return False
-    from raytx.orchestrator.deploy.deployment import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+    from raytx.orchestrator.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 
     try:
         remove_actors(record)

@@ -17,7 +17,8 @@ import msgspec
 
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.ray_environment import supervisor_environment
+from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
+from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.core.settings import Settings
 
-STOP_S_MAX = 30.0
-KILL_S_MAX = 5.0
 USERS_S_MAX = 2.0
 LOG_BYTES_MAX = 10 * 1024 * 1024
 _TAIL_LINES = 5
@@ -136,7 +135,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
     try:
         left = clean_up(place)
         if left is not None and not left.own_head and left.address:
-            from raytx.orchestrator.deploy.deployment import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+            from raytx.orchestrator.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 
             remove_actors(left)
     finally:

@@ -8,7 +8,7 @@ import time
 from integration.two_machines import APP, WAIT_S_MAX, Site, draw
 from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
 from raytx import connect
-from raytx.orchestrator.deploy.attachment import POLL_S
+from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
 

@@ -12,13 +12,13 @@ import pytest
 
 from integration.shop import Shop, open_shop
 from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.deploy.ray_head import leave, open_head
+from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head
 
 # Ray measures the machine and all processes every 5 s, which no test reads
 os.environ["REPORTER_UPDATE_INTERVAL_MS"] = "600000"
 # What all actors import: the head's fork server does it once
 MODULES = [
-    "raytx.orchestrator.deploy.deployment",
+    "raytx.orchestrator.deploy.supervisor.deployment",
     "raytx.actors.shop",
     "raytx.actors.runtime.actor",
 ]

@@ -14,7 +14,7 @@ from typing import Any
 from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.deploy.deployment import start_deployment
+from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 

@@ -6,7 +6,7 @@ import time
 
 from integration.shop import Shop, order
 from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.deploy.ray_head import _Connection
+from raytx.orchestrator.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.telemetry.metrics import series, total
 
 SETTINGS = Settings(metrics_ms=100)

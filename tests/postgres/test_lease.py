@@ -15,9 +15,9 @@ from raytx.actors.shop import app
 from raytx.loadgen.prepare import app_for
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy import code_copy
-from raytx.orchestrator.deploy.cluster_supervisor import refuse_other_options
-from raytx.orchestrator.deploy.record_watch import RecordWatch
+from raytx.orchestrator.deploy.record import RecordWatch
 from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.orchestrator.deploy.supervisor.cluster import refuse_other_options
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Address, DeploymentRecord, stopped

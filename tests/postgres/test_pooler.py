@@ -15,7 +15,7 @@ from postgres.owners import Log, Service, Stores, until
 from postgres.test_sql_service import Scripted
 from raytx import DefiniteError, connect
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.admin.database_checks import examine_database
+from raytx.orchestrator.doctor.database import examine_database
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing import SqlServiceBench
 

@@ -12,9 +12,9 @@ from raytx.actors.shop import app as shop
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
 from raytx.loadgen.chaos.planned_faults import ChaosOptions
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.admin.database_checks import examine_database, judge
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.console.security import Access
+from raytx.orchestrator.doctor.database import examine_database, judge
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.postgres.days import DAY_MS

@@ -30,7 +30,7 @@ from raytx.actors.runtime.sql_actor import SqlBatchRunner, queries_on, with_conn
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status
-from raytx.orchestrator.deploy.deployment import start_deployment
+from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.app_tables import AppTables

@@ -69,6 +69,7 @@ LAYERS = (
     "actors.sql_service",
     "actors.testing",
     "orchestrator.deploy",
+    "orchestrator.doctor",
     "orchestrator.client",
     "orchestrator",
     "actors.models",
@@ -90,7 +91,7 @@ LAYERS = (
     "loadgen",
     "benchmarks",
 )
-RAY_EDGE = PurePosixPath("orchestrator/deploy/deployment.py")
+RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
 # They compare raytx with actors without it
 RIVALS = "benchmarks"
 
@@ -305,7 +306,7 @@ def test_every_module_is_named_after_a_concept(found: Findings) -> None:
         ("actors/runtime/actor.py", "from raytx.loadgen.cli import main"),
         (
             "actors/runtime/actor.py",
-            "from raytx.orchestrator.deploy.deployment import start_deployment",
+            "from raytx.orchestrator.deploy.supervisor.deployment import start_deployment",
         ),
         ("actors/runtime/actor.py", "from raytx.orchestrator import client"),
     ],

@@ -21,7 +21,7 @@ from raytx.orchestrator.core.records import (
     EpochRecord,
     TakeRequest,
 )
-from raytx.orchestrator.deploy.deployment import start_deployment
+from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.deploy.cluster_checks import (
+from raytx.orchestrator.deploy.supervisor.node_checks import check_own_address, problem_of_this_node
+from raytx.orchestrator.doctor import Health
+from raytx.orchestrator.doctor.cluster import (
     HEALTH_CHECKS,
     RAY_DEFAULTS,
     SELF_CHECK,
@@ -12,8 +14,6 @@ from raytx.orchestrator.deploy.cluster_checks import (
     health_checks,
     self_check,
 )
-from raytx.orchestrator.deploy.node_checks import check_own_address, problem_of_this_node
-from raytx.orchestrator.deploy.preflight import Health
 from raytx.orchestrator.errors import DefiniteError
 
 

@@ -18,9 +18,17 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy import check_process, deploy_check
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier
-from raytx.orchestrator.deploy.definitions import definitions_of, stored_definitions
-from raytx.orchestrator.deploy.deploy_check import check_app, next_requests
-from raytx.orchestrator.deploy.deployment import Supervision, new_record, start_deployment
+from raytx.orchestrator.deploy.deploy_check import (
+    check_app,
+    definitions_of,
+    next_requests,
+    stored_definitions,
+)
+from raytx.orchestrator.deploy.supervisor.deployment import (
+    Supervision,
+    new_record,
+    start_deployment,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -370,7 +378,7 @@ def test_a_start_that_fails_keeps_the_previous_definitions(hostel: Hostel, monke
     def fail(*_, **__):
         raise IndefiniteError(ErrorCode.UNREACHABLE, "Ray did not start")
 
-    monkeypatch.setattr("raytx.orchestrator.deploy.deployment.open_head", fail)
+    monkeypatch.setattr("raytx.orchestrator.deploy.supervisor.deployment.open_head", fail)
     hostel.run("ends")
     before = hostel.place.record()
     hostel.load(RENAMED)

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from raytx.orchestrator.deploy import ray_worker
-from raytx.orchestrator.deploy.fork_server import ForkServer
+from raytx.orchestrator.deploy.supervisor import ray_worker
+from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 
 # As much of Ray as starts a worker, which prints what it is
 RAY = {

@@ -20,8 +20,8 @@ import psutil
 import pytest
 from ray._common import utils as shared
 
-from raytx.orchestrator.deploy import ray_worker, warm_workers
-from raytx.orchestrator.deploy.ray_environment import supervisor_environment
+from raytx.orchestrator.deploy.supervisor import ray_worker, warm_workers
+from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 
 FOREIGN = {
     "RAY_REDIS_ADDRESS": "redis.example.org:6379",
@@ -215,7 +215,7 @@ ADDRESSES = [
 JOINING = """
 import functools, sys
 from ray._private import services
-from raytx.orchestrator.deploy import ray_head
+from raytx.orchestrator.deploy.supervisor import ray_head
 from raytx.orchestrator.errors import IndefiniteError
 ray_head.PROBE_S_MAX = 2.0
 services.get_node_ip_address = lambda *_: "127.0.0.2"

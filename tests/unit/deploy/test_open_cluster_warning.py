@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.deploy.exposure import warnings_of
+from raytx.orchestrator.deploy.supervisor.ray_head import warnings_of
 from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, stopped
 from raytx.orchestrator.storage.processes import this_process
 

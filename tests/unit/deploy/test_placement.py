@@ -11,10 +11,10 @@ import ray
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.deploy import deployment
-from raytx.orchestrator.deploy.attachment import actor_names
-from raytx.orchestrator.deploy.definitions import definitions_of
-from raytx.orchestrator.deploy.ray_head import Head
+from raytx.orchestrator.deploy.deploy_check import definitions_of
+from raytx.orchestrator.deploy.record import actor_names
+from raytx.orchestrator.deploy.supervisor import deployment
+from raytx.orchestrator.deploy.supervisor.ray_head import Head
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.data_directory import DataDirectory
 

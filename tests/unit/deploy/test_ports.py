@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from raytx.orchestrator.deploy import ray_head
-from raytx.orchestrator.deploy.ports import ReservedPorts
+from raytx.orchestrator.deploy.supervisor import ray_head
+from raytx.orchestrator.deploy.supervisor.ray_head import ReservedPorts
 
 # Below the ports that the kernel hands out, and far from those of dashboards
 PREFERRED = 18_265

@@ -15,16 +15,9 @@ from packaging.requirements import Requirement
 from typer.testing import CliRunner
 
 from raytx.orchestrator.cli.doctor import doctor
-from raytx.orchestrator.deploy import preflight
-from raytx.orchestrator.deploy.preflight import (
-    CHECKS,
-    FSYNCS,
-    SLOW,
-    Finding,
-    Health,
-    Machine,
-    examine,
-)
+from raytx.orchestrator.doctor import Finding, Health
+from raytx.orchestrator.doctor import machine as preflight
+from raytx.orchestrator.doctor.machine import CHECKS, FSYNCS, SLOW, Machine, examine
 from raytx.orchestrator.errors import IndefiniteError
 
 GOOD: dict[str, Any] = {

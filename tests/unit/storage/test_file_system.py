@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from raytx.orchestrator.deploy.deployment import start_deployment
-from raytx.orchestrator.deploy.preflight import Health
-from raytx.orchestrator.deploy.preflight import file_system as check_of_doctor
+from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
+from raytx.orchestrator.doctor import Health
+from raytx.orchestrator.doctor.machine import file_system as check_of_doctor
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.owner_lock import held_elsewhere

@@ -1,4 +1,4 @@
-"""Replaces `raytx.orchestrator.deploy.deployment` in a supervisor: only the record, no Ray.
+"""Replaces `supervisor.deployment` in a supervisor: only the record, no Ray.
 
 The namespace is the TEXT of the app's module, so that a test sees which code runs.
 """

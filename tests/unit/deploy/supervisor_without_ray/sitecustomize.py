@@ -5,4 +5,4 @@ import sys
 if "raytx.orchestrator.deploy.supervisor" in sys.orig_argv:
     import cluster_without_ray
 
-    sys.modules["raytx.orchestrator.deploy.deployment"] = cluster_without_ray
+    sys.modules["raytx.orchestrator.deploy.supervisor.deployment"] = cluster_without_ray

@@ -21,31 +21,26 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
-from raytx.orchestrator.deploy.attachment import (
-    START_S_MAX,
-    STATUS_S,
-    Deployment,
-    actor_names,
-    attach,
-    import_app,
-    unreachable,
-)
 from raytx.orchestrator.deploy.check_process import check_deploy
-from raytx.orchestrator.deploy.definitions import definitions_of, stored_definitions
-from raytx.orchestrator.deploy.exposure import exposure_warnings
-from raytx.orchestrator.deploy.import_probe import ImportProbe
+from raytx.orchestrator.deploy.deploy_check import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.node_checks import (
+from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
+from raytx.orchestrator.deploy.supervisor.node_checks import (
+    ImportProbe,
     Node,
     describe_problems,
     nodes_with,
     problem_of_this_node,
 )
-from raytx.orchestrator.deploy.ray_head import (
+from raytx.orchestrator.deploy.supervisor.ray_head import (
     Head,
     abandon,
+    exposure_warnings,
+    find_actor,
+    first_line,
     join,
     keep_warm_workers,
+    kill_actors,
     leave,
     open_head,
     own_address,
@@ -59,7 +54,7 @@ from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.input_shape import shape_of
 from raytx.orchestrator.runtime.participant import (
     NOT_ON_A_DIRECTORY,
@@ -87,15 +82,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from raytx.orchestrator.deploy.code_copy import DeployedCode
-
-__all__ = [
-    "Deployment",
-    "HostedDeployment",
-    "attach",
-    "find_actor",
-    "remove_actors",
-    "start_deployment",
-]
 
 # Between two status calls to an actor that starts: Ray has no event for it
 _POLL_S = 0.05
@@ -315,7 +301,7 @@ def checked_app(app_path: str, settings: Settings | None) -> App:
     Raises:
         DefiniteError: E_CONFIG.
     """
-    app = import_app(app_path, import_path())
+    app = load_app(app_path)
     for service in app.services:
         service.check_settings()
     check_faults(settings.faults if settings else (), app)
@@ -394,36 +380,6 @@ def run_on_nodes(
         except RayError as error:
             found[node] = error
     return found
-
-
-def find_actor(namespace: str, name: str) -> Any:
-    """Return the Ray handle of an actor, in a process that is connected to its cluster.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: the actor does not run now.
-    """
-    # Otherwise Ray would start a cluster of its own to look in
-    if not ray.is_initialized():
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"actor {name}: this process is not connected to Ray any more"
-        )
-    try:
-        return ray.get_actor(name, namespace=namespace)
-    except (ValueError, RayError, ConnectionError) as error:
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"actor {name}: {_first_line(error)}"
-        ) from None
-
-
-def remove_actors(record: DeploymentRecord) -> None:
-    """Remove the actors that a killed supervisor left on a joined cluster.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: the cluster does not answer.
-    """
-    join(record.address, None)
-    kill_actors(record.namespace, actor_names(record))
-    leave()
 
 
 def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: bool) -> Head:
@@ -717,22 +673,11 @@ def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, di
                 unreachable(name, _last_line(error)) | ({"state": "failed"} if failed else {}),
             )
         except RayError as error:
-            yield name, unreachable(name, _first_line(error))
+            yield name, unreachable(name, first_line(error))
 
 
 def _describe(status: dict[str, Any]) -> str:
     return str(status.get("detail") or status.get("state") or "no answer")
-
-
-def kill_actors(namespace: str, names: list[str]) -> None:
-    """End actors for good, as far as they exist."""
-    for name in names if ray.is_initialized() else []:
-        with contextlib.suppress(ValueError, RayError, ConnectionError):
-            ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
-
-
-def _first_line(error: Exception) -> str:
-    return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
 def _last_line(error: Exception) -> str:

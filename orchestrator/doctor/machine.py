@@ -17,13 +17,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from enum import StrEnum
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import NamedTuple
 
 import psutil
 
+from raytx.orchestrator.doctor import Finding, Health
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
 from raytx.orchestrator.storage.sqlite.file_system import (
@@ -58,23 +57,6 @@ VOLATILE = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 FSYNCS = 20
 FSYNC_BYTES = 4_096
 CLOCK_WATCH_S = 0.2
-
-
-class Health(StrEnum):
-    """The result of a check."""
-
-    OK = "ok"
-    WARN = "warn"
-    BAD = "bad"
-
-
-class Finding(NamedTuple):
-    """What one check found; `do` says what to do, and is empty if all is well."""
-
-    check: str
-    health: Health
-    found: str
-    do: str = ""
 
 
 def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Finding]:
@@ -635,7 +617,7 @@ class Machine:
         Raises:
             RaytxError: it did not start.
         """
-        from raytx.orchestrator.deploy.ray_head import leave, open_head  # noqa: PLC0415 - Ray takes a second to import
+        from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head  # noqa: PLC0415 - Ray takes a second to import
 
         began_s = time.monotonic()
         with tempfile.TemporaryDirectory(prefix="raytx-doctor-") as place:

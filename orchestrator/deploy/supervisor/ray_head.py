@@ -14,10 +14,12 @@ import os
 import secrets
 import signal
 import site
+import socket
 import tempfile
 import threading
 import warnings
 from concurrent.futures import Future
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -30,17 +32,25 @@ from ray._private.authentication.http_token_authentication import get_auth_heade
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.node import Node
 from ray._private.parameter import RayParams
-from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
+from ray._raylet import (  # type: ignore[attr-defined]  # type: ignore[attr-defined]
+    AuthenticationMode,
+    AuthenticationTokenLoader,
+    Config,
+    get_authentication_mode,
+)
 from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
+from ray.exceptions import RayError
 
-from raytx.orchestrator.deploy import ray_worker
-from raytx.orchestrator.deploy.fork_server import ForkServer
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
-from raytx.orchestrator.deploy.ports import ReservedPorts
-from raytx.orchestrator.deploy.ray_environment import PRELOADED_APP, changes_for_head
-from raytx.orchestrator.deploy.warm_workers import CHANNEL_OPTIONS, WarmWorkers
+from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.deploy.record import actor_names
+from raytx.orchestrator.deploy.supervisor import ray_worker
+from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
+from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
+from raytx.orchestrator.deploy.supervisor.warm_workers import CHANNEL_OPTIONS, WarmWorkers
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
 
 if TYPE_CHECKING:
@@ -48,6 +58,8 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.storage.processes import ProcessId
 
+# How many ports are tried, from the preferred one on
+_TRIES = 100
 # The object store stays empty, since Ray inlines every message
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 PROBE_S_MAX = 10.0
@@ -61,13 +73,50 @@ _SESSION_SOCKET_LENGTH = 62
 _BASE_LENGTH_MAX = (
     _SOCKET_PATH_MAX - _SESSION_SOCKET_LENGTH - len(f"/{ray_worker.HEAD_PREFIX}12345678")
 )
-_PRELOAD_APP = "raytx.orchestrator.deploy.preload_app"
+_PRELOAD_APP = "raytx.orchestrator.deploy.supervisor.preload_app"
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 # With any other address, even one on loopback, Ray's servers listen on all interfaces
 _LOOPBACK = "127.0.0.1"
 # The same address for those who connect. `ray.init` and Ray's commands would replace the plain one
 # by the address of the default route, where an own head does not listen.
 _LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
+
+
+class ReservedPorts:
+    """Ports that stay free for this head's servers, until they are released or the process ends."""
+
+    def __init__(self) -> None:
+        self._held = ExitStack()
+
+    def reserve_any(self) -> int:
+        """Return a free port that the kernel gives to no other server or connection.
+
+        A server with SO_REUSEADDR can still listen there, since the reserving socket does not.
+        """
+        holder = self._held.enter_context(_reusing_socket())
+        holder.bind(("", 0))
+        return int(holder.getsockname()[1])
+
+    def reserve_from(self, preferred: int) -> int:
+        """Return the first free port from this one on that no other head has reserved, or 0."""
+        for port in range(preferred, preferred + _TRIES):
+            with ExitStack() as attempt, _reusing_socket() as probe, suppress(OSError):
+                # Two heads could both bind the port, but not this abstract name, see unix(7)
+                attempt.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0raytx-port-{port}")
+                probe.bind(("127.0.0.1", port))
+                self._held.push(attempt.pop_all())
+                return port
+        return 0
+
+    def release(self) -> None:
+        """Give all ports back."""
+        self._held.close()
+
+
+def _reusing_socket() -> socket.socket:
+    made = socket.socket()
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return made
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +272,7 @@ def start_dashboard() -> None:
             servers.start_dashboard()
         except Exception as error:
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"Ray's dashboard did not start: {_first_line(error)}"
+                ErrorCode.UNREACHABLE, f"Ray's dashboard did not start: {first_line(error)}"
             ) from error
 
 
@@ -377,7 +426,7 @@ def _start(
         _end_servers(temp_dir)
         _restore_environment()
         raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"Ray did not start: {_first_line(error)}"
+            ErrorCode.UNREACHABLE, f"Ray did not start: {first_line(error)}"
         ) from error
     _Connection.ours = True
     _Connection.head = Head(
@@ -403,7 +452,7 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
             raise
         raise IndefiniteError(
             ErrorCode.UNREACHABLE,
-            f"Ray at {address}: {_first_line(error)} (this machine must be one of its nodes)",
+            f"Ray at {address}: {first_line(error)} (this machine must be one of its nodes)",
         ) from error
     _Connection.ours = True
     _Connection.head = Head(context.address_info["gcs_address"], own=False)
@@ -565,5 +614,64 @@ def _private_directory() -> Path:
     )
 
 
-def _first_line(error: Exception) -> str:
+def first_line(error: Exception) -> str:
     return str(error).strip().partition("\n")[0] or type(error).__name__
+
+
+def find_actor(namespace: str, name: str) -> Any:
+    """Return the Ray handle of an actor, in a process that is connected to its cluster.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE: the actor does not run now.
+    """
+    # Otherwise Ray would start a cluster of its own to look in
+    if not ray.is_initialized():
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE, f"actor {name}: this process is not connected to Ray any more"
+        )
+    try:
+        return ray.get_actor(name, namespace=namespace)
+    except (ValueError, RayError, ConnectionError) as error:
+        raise IndefiniteError(ErrorCode.UNREACHABLE, f"actor {name}: {first_line(error)}") from None
+
+
+def kill_actors(namespace: str, names: list[str]) -> None:
+    """End actors for good, as far as they exist."""
+    for name in names if ray.is_initialized() else []:
+        with contextlib.suppress(ValueError, RayError, ConnectionError):
+            ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
+
+
+def remove_actors(record: DeploymentRecord) -> None:
+    """Remove the actors that a killed supervisor left on a joined cluster.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE: the cluster does not answer.
+    """
+    join(record.address, None)
+    kill_actors(record.namespace, actor_names(record))
+    leave()
+
+
+def exposure_warnings(address: str) -> list[str]:
+    """Return warnings about the cluster that this process is connected to.
+
+    Args:
+        address: host:port of its GCS.
+
+    Returns:
+        Texts for a person, with the remedy; empty where no problem is known.
+    """
+    return warnings_of(address, with_token=get_authentication_mode() == AuthenticationMode.TOKEN)
+
+
+def warnings_of(address: str, *, with_token: bool) -> list[str]:
+    """Return the same for a connection that was made with or without a token."""
+    if with_token or is_loopback(address.rpartition(":")[0]):
+        return []
+    text = (
+        f"Ray's authentication is off, and {address} is not on loopback: everybody who can reach "
+        "that port can run code as this user. Start the cluster with RAY_AUTH_MODE=token, or "
+        "close its ports to others"
+    )
+    return [text]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raytx.orchestrator.deploy.preflight import Finding, Health
+from raytx.orchestrator.doctor import Finding, Health
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import find_url

@@ -9,6 +9,7 @@ Ray ends a driver that has lost its GCS. So a child process does all of this, an
 
 from __future__ import annotations
 
+import itertools
 import mmap
 import os
 import signal
@@ -17,14 +18,12 @@ import time
 import traceback
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import ray
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.deploy.actor_repair import ActorRepair, has_actor
-from raytx.orchestrator.deploy.attachment import actor_names
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import (
     CodeCopier,
@@ -33,19 +32,29 @@ from raytx.orchestrator.deploy.code_copy import (
     fetch_code,
     pack_code,
 )
-from raytx.orchestrator.deploy.definitions import definitions_of
-from raytx.orchestrator.deploy.deployment import (
+from raytx.orchestrator.deploy.deploy_check import definitions_of
+from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.record import actor_names
+from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
     Supervision,
     checked_app,
-    kill_actors,
     new_record,
+    node_of,
+    node_problems,
     on_head,
     open_gateway,
+    statuses_of,
 )
-from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.node_checks import check_own_address, nodes_with
-from raytx.orchestrator.deploy.ray_head import Head, cluster_id, is_own_node_alive, join
+from raytx.orchestrator.deploy.supervisor.node_checks import check_own_address, nodes_with
+from raytx.orchestrator.deploy.supervisor.ray_head import (
+    Head,
+    cluster_id,
+    find_actor,
+    is_own_node_alive,
+    join,
+    kill_actors,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.runtime.app import same_app
@@ -59,6 +68,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
 
+    from raytx.orchestrator.deploy.supervisor.deployment import Launcher
     from raytx.orchestrator.storage.place import Place
 
 # Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
@@ -69,6 +79,10 @@ LOOK_S = 1.0
 END_S_MAX = 5.0
 # A new run waits so long for nodes that return, since actors stay where they are placed
 NODES_S_MAX = 5.0
+# An actor waits so long for the database before the nodes are asked whether they reach it
+CUT_OFF_S = 5.0
+STATUS_S = 2.0
+CHECK_S_MAX = 20.0
 
 
 def supervise_cluster(
@@ -433,3 +447,65 @@ def refuse_other_options(
             f"{', '.join(other)}: the deployment on {place.data} runs with another value: leave "
             "the option out to add a supervisor, or run `raytx down` first",
         )
+
+
+class ActorRepair:
+    """Looks after the actors of one run.
+
+    Args:
+        launcher: creates them.
+        may_act: returns whether this supervisor reaches the database, and still has the lease.
+    """
+
+    def __init__(self, launcher: Launcher, may_act: Callable[[], bool]) -> None:
+        self._launcher, self._record, self._may_act = launcher, launcher.record, may_act
+        self._waiting_since_s: dict[str, float] = {}
+        # The node that was chosen for an actor that moves
+        self._targets: dict[str, str] = {}
+
+    def repair(self) -> None:
+        """Look at every actor once."""
+        statuses = statuses_of(self._record, STATUS_S) if self._may_act() else []
+        now_s = time.monotonic()
+        self._waiting_since_s = {
+            one["name"]: self._waiting_since_s.get(one["name"], now_s)
+            for one in statuses
+            if _waits_for_database(one)
+        }
+        if any(now_s - since_s >= CUT_OFF_S for since_s in self._waiting_since_s.values()):
+            self._move(list(self._waiting_since_s))
+            self._waiting_since_s.clear()
+        for name in actor_names(self._record):
+            if not has_actor(self._record.namespace, name) and self._may_act():
+                # The name of an actor that was just killed may still be taken
+                with suppress(ValueError):
+                    self._launcher.create(name, self._targets.get(name, ""))
+                    log_event("actor_replaced", level="WARNING", service=name)
+
+    def _move(self, names: list[str]) -> None:
+        """End those whose node cannot log in while another can; a slow server moves nobody."""
+        nodes = nodes_with(self._launcher.settings.store_resource)
+        problems = node_problems(self._launcher.place.data, "", nodes, nodes, CHECK_S_MAX)
+        healthy = [node for node, problem in problems.items() if not problem]
+        for name, target in zip(names, itertools.cycle(healthy)):
+            problem = problems.get(node_of(self._record.namespace, name))
+            if problem and self._may_act():
+                log_event(
+                    "actor_moved", level="WARNING", service=name, message=f"its node {problem}"
+                )
+                self._targets[name] = target
+                kill_actors(self._record.namespace, [name])
+
+
+def has_actor(namespace: str, name: str) -> bool:
+    """Return whether Ray runs an actor, or is going to start it again."""
+    try:
+        find_actor(namespace, name)
+    except IndefiniteError:
+        return False
+    return True
+
+
+def _waits_for_database(status: dict[str, Any]) -> bool:
+    is_opening = status["state"] == "recovering" and "waiting_for" in status
+    return bool(status["detail"] if is_opening else status.get("waiting_for"))

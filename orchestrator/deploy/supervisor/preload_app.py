@@ -7,7 +7,7 @@ for calls such as `signal.signal`.
 import os
 from contextlib import suppress
 
-from raytx.orchestrator.deploy.ray_environment import PRELOADED_APP
+from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP
 from raytx.orchestrator.runtime.app import load_app
 
 # Ray would replace a worker that raises here without reporting it. The actor reports the error

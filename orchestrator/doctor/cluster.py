@@ -9,11 +9,10 @@ import ray
 from ray.exceptions import RayError
 
 from raytx.orchestrator.core.settings import make_settings
-from raytx.orchestrator.deploy.deployment import node_problems, run_on_nodes
-from raytx.orchestrator.deploy.exposure import exposure_warnings
-from raytx.orchestrator.deploy.node_checks import describe_problems, nodes_with
-from raytx.orchestrator.deploy.preflight import Finding, Health
-from raytx.orchestrator.deploy.ray_head import join, leave
+from raytx.orchestrator.deploy.supervisor.deployment import node_problems, run_on_nodes
+from raytx.orchestrator.deploy.supervisor.node_checks import describe_problems, nodes_with
+from raytx.orchestrator.deploy.supervisor.ray_head import exposure_warnings, join, leave
+from raytx.orchestrator.doctor import Finding, Health
 from raytx.orchestrator.errors import RaytxError
 
 if TYPE_CHECKING:

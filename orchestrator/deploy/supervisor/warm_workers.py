@@ -3,7 +3,7 @@
 Starting an interpreter and importing Ray and the app takes most of the time between an actor's
 death and its successor's first reply. For a restarted actor Ray takes an idle worker that has run
 nothing yet, if there is one; so an own head keeps some. Ray imports the modules in them beforehand
-(`preload_python_modules`, see `raytx.orchestrator.deploy.ray_head`).
+(`preload_python_modules`, see `raytx.orchestrator.deploy.supervisor.ray_head`).
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import ray
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.user_code import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -94,3 +95,17 @@ def describe_problems(problems: Mapping[str, str]) -> str:
         if problem := problems.get(node["NodeID"]):
             addresses.setdefault(problem, []).append(node["NodeManagerAddress"])
     return "; ".join(f"node {', '.join(sorted(some))} {text}" for text, some in addresses.items())
+
+
+class ImportProbe:
+    """An asynchronous Ray actor like the others, which does nothing but import the app."""
+
+    async def problem(self, app_path: str) -> str:
+        """Return why the import fails, with the app's line; "" if it succeeds."""
+        try:
+            load_app(app_path)
+        except RaytxError as error:
+            return error.message
+        except BaseException as error:  # noqa: BLE001 - such as SystemExit, which would end the actor
+            return f"app: {app_path!r} fails when it is imported: {describe_failure(error)}"
+        return ""

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import FrameType
 
-    from raytx.orchestrator.deploy.deployment import HostedDeployment
+    from raytx.orchestrator.deploy.supervisor.deployment import HostedDeployment
 
 EXIT_REFUSED, EXIT_FAILED = 2, 3
 BACKOFF_S_MAX = 30.0
@@ -70,7 +70,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # at once
         lock = place.lock(options.lock_fd)
         if place.is_shared and options.address and not options.embedded:
-            from raytx.orchestrator.deploy.cluster_supervisor import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
+            from raytx.orchestrator.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
 
             return supervise_cluster(place, options, reporter.send, partial(_failed, reporter))
         _supervise(place, lock, options, reporter)
@@ -95,7 +95,7 @@ def _supervise(
     settings = Settings.model_validate_json(options.settings)
     configure_logging("keeper", options.data, settings.log_level)
     code = _deployed_code(options, place.path)
-    from raytx.orchestrator.deploy.deployment import Supervision, start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
+    from raytx.orchestrator.deploy.supervisor.deployment import Supervision, start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
 
     unused, reload = os.eventfd(0) if options.embedded else None, os.eventfd(0)
     signal.signal(RELOAD_SIGNAL, lambda *_: os.eventfd_write(reload, 1))
@@ -225,7 +225,7 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
     code = read_code(data_dir, options.code) if options.code else None
     if code is None:
         with closing(CodeCopier(data_dir, options.app, import_path())) as copying:
-            import raytx.orchestrator.deploy.deployment  # noqa: F401, PLC0415 - it takes a second, and so does the copy
+            import raytx.orchestrator.deploy.supervisor.deployment  # noqa: F401, PLC0415 - it takes a second, and so does the copy
 
             code = copying.wait()
     os.environ[CODE_PATH] = os.pathsep.join(entries_of(data_dir, code))

@@ -23,7 +23,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raytx.orchestrator.deploy import ray_worker
+from raytx.orchestrator.deploy.supervisor import ray_worker
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

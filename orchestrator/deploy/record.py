@@ -1,0 +1,104 @@
+"""Follows the record of a deployment for its clients, also while its database is away."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
+
+if TYPE_CHECKING:
+    from raytx.orchestrator.storage.place import DeploymentRecord, Place
+
+
+START_S_MAX = 120.0
+RELOAD_S_MAX = 180.0
+STOP_S_MAX = 30.0
+KILL_S_MAX = 5.0
+STATUS_S = 5.0
+# Between two reads of `deployment.json`: there is no event when another process changes it
+POLL_S = 0.05
+
+
+class RecordWatch:
+    """Reads `Place.running` without depending on a server.
+
+    Args:
+        place: of the deployment.
+        record: of what runs there now.
+        wait_s: how long to wait for a server; its later answer serves the next call.
+    """
+
+    def __init__(self, place: Place, record: DeploymentRecord, wait_s: float) -> None:
+        self._place, self._wait_s = place, wait_s
+        self._known: DeploymentRecord | None = record
+        self._reader: threading.Thread | None = None
+
+    def running(self, wait_s: float | None = None) -> DeploymentRecord | None:
+        """Return the record of what runs, as far as it is known.
+
+        Args:
+            wait_s: instead of the watch's own.
+
+        Raises:
+            DefiniteError: E_DATA_DIR, a data directory cannot be read.
+        """
+        if not self._place.is_shared:
+            return self._place.running()
+        if self._reader is None or not self._reader.is_alive():
+            self._reader = reader = threading.Thread(
+                target=self._read, name="raytx-record", daemon=True
+            )
+            reader.start()
+            reader.join(self._wait_s if wait_s is None else wait_s)
+        return self._known
+
+    def _read(self) -> None:
+        with suppress(RaytxError):
+            self._known = self._place.running()
+
+
+def wait_for_deployment(place: Place) -> DeploymentRecord:
+    """Return the record of what runs on a data directory, once it serves.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE: nothing runs there, or it does not serve in time.
+    """
+    until_s = time.monotonic() + START_S_MAX
+    while True:
+        record = place.running()
+        if record is None:
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, f"no deployment runs on {place.data}: start one (`raytx up`)"
+            )
+        if record.state == "serving":
+            return record
+        if time.monotonic() > until_s:
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, f"the deployment on {place.data} is still starting"
+            )
+        time.sleep(POLL_S)
+
+
+def actor_names(record: DeploymentRecord) -> list[str]:
+    """Return the names of a deployment's actors: the log, the services, the shards."""
+    services = [service_actor(name) for name in record.services]
+    return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
+
+
+def unreachable(name: str, why: str) -> dict[str, Any]:
+    """Return the status of an actor that does not answer."""
+    role = "orchestrator" if name.startswith("shard-") else name.removeprefix("service-")
+    return {
+        "role": role,
+        "name": name,
+        "pid": None,
+        "node": None,
+        "epoch": None,
+        "state": "unreachable",
+        "restarts": None,
+        "detail": why,
+    }

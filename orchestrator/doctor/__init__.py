@@ -1,0 +1,21 @@
+"""The checks of `raytx doctor`: of this machine, a PostgreSQL server and a Ray cluster."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class Health(StrEnum):
+    """The result of a check."""
+
+    OK = "ok"
+    WARN = "warn"
+    BAD = "bad"
+
+
+class Finding(NamedTuple):
+    """What one check found; `do` says what to do, and is empty if all is well."""
+
+    check: str
+    health: Health
+    found: str
+    do: str = ""
