@@ -27,7 +27,6 @@ from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.testing.contract.report import ContractReport
-from raytx.orchestrator.testing.simulation.cluster import ViolationError
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport, sweep
 from raytx.orchestrator.testing.simulation.schedule import Run
 from raytx.orchestrator.testing.simulation.simulator import (
@@ -38,6 +37,7 @@ from raytx.orchestrator.testing.simulation.simulator import (
     tell,
 )
 from raytx.orchestrator.testing.simulation.workload import Workload
+from raytx.orchestrator.testing.simulation.world import ViolationError
 from raytx.orchestrator.user_code import (
     Tracebacks,
     describe_failure,

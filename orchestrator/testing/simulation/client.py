@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 from raytx.orchestrator.client.connection import Connection, Request
 from raytx.orchestrator.client.handle import Handle
@@ -21,17 +20,9 @@ from raytx.orchestrator.core.records import Act, encode
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
 from raytx.orchestrator.testing.simulation.process import Ports, SimulatedProcess
+from raytx.orchestrator.testing.simulation.workload import Answer
 
 ASK_AGAIN_S = 0.7
-
-
-class Answer(NamedTuple):
-    """The answer to one request of a caller; `cancel` = the request was a cancel."""
-
-    key: str
-    input: bytes
-    outcome: OutcomeMessage
-    cancel: bool
 
 
 class SimulatedClient(SimulatedProcess):
@@ -50,6 +41,10 @@ class SimulatedClient(SimulatedProcess):
             loop=self.loop,
             name=self.name,
         )
+
+    def dying(self, _when: str) -> None:
+        if self.waiting:
+            self.cluster.coverage.client_dying()
 
     def submit(self, saga: str, key: str, payload: bytes, deadline_ms: int) -> None:
         self.cluster.submits[key] += 1

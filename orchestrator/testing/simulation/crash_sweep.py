@@ -13,12 +13,15 @@ from math import isqrt
 
 from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.storage.memory.journal import Point
-from raytx.orchestrator.testing.simulation.cluster import LATE_MS, SimulatedCluster, ViolationError
-from raytx.orchestrator.testing.simulation.failure_marks import Marks
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options
+from raytx.orchestrator.testing.simulation.process import LATE_MS
 from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
-from raytx.orchestrator.testing.simulation.workload import InitialState, Workload
+from raytx.orchestrator.testing.simulation.storage import InitialState
+from raytx.orchestrator.testing.simulation.workload import Workload
+from raytx.orchestrator.testing.simulation.world import ViolationError
 
 KEY = "swept"
 MESSAGE_FAULTS = ("lose", "double", "swap", "late")

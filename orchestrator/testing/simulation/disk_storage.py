@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.runtime.app import App
@@ -21,14 +20,8 @@ from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
 from raytx.orchestrator.testing.disk.simulated_disk import Operation, SimulatedDisk
-from raytx.orchestrator.testing.simulation.process import Crashed
-from raytx.orchestrator.testing.simulation.sql_storage import SqlStores
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-    from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-    from raytx.orchestrator.testing.simulation.storage import Stores
-    from raytx.orchestrator.testing.simulation.workload import InitialState
+from raytx.orchestrator.testing.simulation.storage import InitialState, SqlStores, Stores
+from raytx.orchestrator.testing.simulation.world import Crashed, World
 
 # Few pages, so that a schedule has several checkpoints.
 WAL_PAGES = 30
@@ -49,9 +42,9 @@ class InitialDisks:
     decisions: Mapping[str, Decided] = field(default_factory=dict)
     ended_ms: int = 0
 
-    def stores(self, cluster: SimulatedCluster) -> Stores:
+    def stores(self, world: World) -> Stores:
         """Return disks for one cluster that begin with this state."""
-        return DiskStores(cluster, self)
+        return DiskStores(world, self)
 
 
 def empty_disks(app: App) -> InitialDisks:
@@ -67,14 +60,14 @@ class DiskStores(SqlStores):
     """The databases of one cluster.
 
     Args:
-        cluster: decides about faults and crashes.
+        world: decides about faults and crashes.
         initial: the disks at the beginning.
     """
 
-    def __init__(self, cluster: SimulatedCluster, initial: InitialDisks) -> None:
-        super().__init__(cluster)
+    def __init__(self, world: World, initial: InitialDisks) -> None:
+        super().__init__(world)
         self._initial = initial
-        seed = cluster.rng.between("disks", 0, 1 << 30)
+        seed = world.rng.between("disks", 0, 1 << 30)
         self.disks = {name: disk.fork(f"{name}/{seed}") for name, disk in initial.disks.items()}
         for name, disk in self.disks.items():
             disk.files.wal_pages = WAL_PAGES
@@ -82,13 +75,11 @@ class DiskStores(SqlStores):
 
     def open_log(self) -> LogTables:
         """Open the log's file as its new owner, as its actor does."""
-        return SqliteLogTables(_path("log"), self._cluster.run, files=self.disks["log"].files)
+        return SqliteLogTables(_path("log"), self._world.run, files=self.disks["log"].files)
 
     def open_service(self, name: str) -> ServiceTables:
         """Open a service's file as its new owner, as its actor does."""
-        return SqliteServiceTables(
-            _path(name), name, self._cluster.run, files=self.disks[name].files
-        )
+        return SqliteServiceTables(_path(name), name, self._world.run, files=self.disks[name].files)
 
     def close(self) -> None:
         """Kill every process that has a file open."""
@@ -101,24 +92,22 @@ class DiskStores(SqlStores):
         return replace(
             self._initial,
             disks=self.disks,
-            decisions=dict(self._cluster.decisions),
-            ended_ms=self._cluster.now_ms,
+            decisions=dict(self._world.decisions),
+            ended_ms=self._world.now_ms,
         )
 
-    def died(self, process: SimulatedProcess) -> None:
+    def died(self, role: str) -> None:
         """Handle the death of a process, possibly with a loss of power."""
-        cluster, disk = self._cluster, self.disks[process.role]
-        if (
-            cluster.faulty and cluster.rng.hits("power", cluster.options.power)
-        ) or cluster.power_fails:
+        world, disk = self._world, self.disks[role]
+        if (world.faulty and world.rng.hits("power", world.options.power)) or world.power_fails:
             disk.power_loss()
         else:
-            disk.process_kill(_path(process.role))
+            disk.process_kill(_path(role))
 
     def fill(self, name: str) -> None:
         """Leave little room on a disk."""
         disk = self.disks[name]
-        disk.capacity = disk.used + self._cluster.rng.between("room", 0, ROOM_BYTES_MAX)
+        disk.capacity = disk.used + self._world.rng.between("room", 0, ROOM_BYTES_MAX)
 
     def make_room(self, name: str) -> None:
         """Make room on a disk."""
@@ -134,25 +123,25 @@ class DiskStores(SqlStores):
 
     def _at(self, name: str, _path_of: str, operation: Operation) -> None:
         """Let the process crash, or the disk fail, before a change of the disk."""
-        cluster = self._cluster
-        if cluster.watched:
+        world = self._world
+        if world.watched:
             try:
-                cluster.point(f"before a {operation}", name)
+                world.point(f"before a {operation}", name)
             except Crashed:
                 # SQLite must not see `Crashed`: the disk makes its calls fail instead.
                 self.disks[name].process_kill(_path(name))
                 return
         # `disk_error` is the probability for a whole commit, which has several of these points.
-        error = cluster.options.disk_error / 4
+        error = world.options.disk_error / 4
         if (
             error
-            and cluster.faulty
+            and world.faulty
             and operation in {"sync", "write"}
-            and cluster.rng.hits("disk_error", error)
+            and world.rng.hits("disk_error", error)
         ):
             self.disks[name].fail(operation, errno.EIO)
             if operation == "sync":
-                cluster.coverage.disk_failed()
+                world.coverage.disk_failed()
 
 
 def _path(name: str) -> Path:

@@ -1,13 +1,15 @@
-"""The catalogue of failures: what can go wrong, what must be the result, and where it is tested.
+"""The catalogue of failures: what can go wrong, the required result, and how often it occurred.
 
-The rows are in failure_catalogue.toml, from which tests/chaos/README.md is generated, and
-`failure_marks` counts those that occurred. Numbers are stable; a gap is a row that was merged into
-another one.
+The rows are in failure_catalogue.toml, from which tests/chaos/README.md is generated. Numbers are
+stable; a gap is a row that was merged into another. A failure is counted by code that has observed
+it, never because an option was on.
 """
 
 from __future__ import annotations
 
+import json
 import tomllib
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -62,3 +64,50 @@ def _read_rows() -> dict[str, Row]:
 
 
 ROWS: Final = _read_rows()
+
+
+class Marks:
+    """How often each row of the catalogue occurred in one run.
+
+    Attributes:
+        counts: by row; only rows that occurred.
+    """
+
+    __slots__ = ("counts",)
+
+    def __init__(self, counts: Mapping[str, int] | None = None) -> None:
+        self.counts: dict[str, int] = {}
+        self.add(counts or {})
+
+    def __repr__(self) -> str:
+        return f"Marks({self.counts})"
+
+    def fire(self, row: str, times: int = 1) -> None:
+        """Count a row.
+
+        Raises:
+            KeyError: the catalogue has no such row.
+        """
+        if row not in ROWS:
+            raise KeyError(f"the catalogue of failures has no row {row!r}")
+        self.counts[row] = self.counts.get(row, 0) + times
+
+    def add(self, counts: Mapping[str, int]) -> None:
+        """Add the counts of another run.
+
+        Raises:
+            KeyError: the catalogue has no such row.
+        """
+        for row, times in counts.items():
+            self.fire(row, times)
+
+    def to_file(self, path: Path, by: str) -> None:
+        """Append the counts as one line; several processes may write to one file at once.
+
+        Args:
+            path: created if it does not exist.
+            by: a description of the run.
+        """
+        line = json.dumps({"by": by, "marks": self.counts})
+        with path.open("a", encoding="utf-8") as file:
+            file.write(line + "\n")

@@ -6,8 +6,7 @@ and makes no random choice, so that a schedule is the same with and without it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from raytx.orchestrator.core.ids import epoch_of, partition_of
 from raytx.orchestrator.core.messages import Command, Kind, OutcomeStatus, Reply, Status
@@ -29,20 +28,15 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.memory.tables import Turn
-from raytx.orchestrator.testing.simulation.client import Answer, SimulatedClient
-from raytx.orchestrator.testing.simulation.failure_marks import Marks
-from raytx.orchestrator.testing.simulation.log import SimulatedLog
-from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
-from raytx.orchestrator.testing.simulation.service import SimulatedService
-from raytx.orchestrator.testing.simulation.shard import SimulatedShard
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.storage.tables import Owner
+from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
+from raytx.orchestrator.testing.simulation.workload import Answer
 
 # So many crashes in a row during recovery.
 NESTED = 3
 SLOW_MS = 1_000
 JUMP_MS = 3_600_000
+ZOMBIE_SHARD, SUPERSEDED_STORE = "12", "66"
 _DURING = {Kind.COMMIT: "20", Kind.ROLLBACK: "21"}
 _REPLIES = frozenset({"replies", "answer", "outcomes", "nothing"})
 # Codes of refusals that are not stored in a row.
@@ -56,9 +50,14 @@ class FailureCoverage:
         cluster: the cluster.
     """
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(
+        self,
+        decisions: Mapping[str, Decided],
+        answers: list[Answer],
+        log: Callable[[], LogContents | None],
+    ) -> None:
         self.marks = Marks()
-        self._cluster = cluster
+        self._decisions, self._answers, self._log = decisions, answers, log
         # By shard, crashes in a row during recovery.
         self._nested: dict[str, int] = {}
         # By sender and receiver, the order of the newest message that has arrived.
@@ -72,24 +71,11 @@ class FailureCoverage:
         # Its index in the log's journal, and the journal's owner then.
         self._unsynced_decision: tuple[int, int] | None = None
 
-    def crashed(self, process: SimulatedProcess, when: str, why: str) -> None:
-        """Note that a process ends.
+    def superseded(self, role: str) -> None:
+        self.marks.fire(ZOMBIE_SHARD if role.startswith("shard-") else SUPERSEDED_STORE)
 
-        Args:
-            process: the process.
-            when: the point at which it crashed; "" = between two events.
-            why: "superseded" where a successor made it end.
-        """
-        if why == "superseded":
-            self.marks.fire("12" if isinstance(process, SimulatedShard) else "66")
-        elif isinstance(process, SimulatedLog):
-            self._log_dying(process, when)
-        elif isinstance(process, SimulatedShard):
-            self._shard_dying(process)
-        elif isinstance(process, SimulatedService):
-            self._service_dying(process, when)
-        elif isinstance(process, SimulatedClient) and process.waiting:
-            self.marks.fire("45")
+    def client_dying(self) -> None:
+        self.marks.fire("45")
 
     def power_failed(self, journal: Journal, lost: int) -> None:
         """Note that a journal has lost its unsynced batches.
@@ -111,34 +97,43 @@ class FailureCoverage:
         if self._open():
             self.marks.fire("83")
 
-    def _log_dying(self, log: SimulatedLog, when: str) -> None:
-        journal = self._cluster.stores.log_journal
+    def log_dying(self, journal: Journal | None, when: str, *, appending: bool) -> None:
         if journal is not None and when == Point.SYNC and _decides(journal.entries[-1]):
             self.marks.fire("5")
             self._unsynced_decision = (len(journal.entries) - 1, journal.owner)
-        if log.serving and any(
-            isinstance(process, SimulatedShard) and process.appending
-            for process in self._cluster.processes.values()
-        ):
+        if appending:
             self.marks.fire("65")
 
-    def _shard_dying(self, shard: SimulatedShard) -> None:
+    def shard_dying(
+        self,
+        role: str,
+        partitions: range,
+        held: Collection[Transaction] | None,
+        unlogged: Iterable[Record],
+    ) -> None:
+        """Count a shard's crash; `held` is None if it does not serve yet."""
         log = self._log()
-        recovering = self._recovering(shard, log)
-        nested = self._nested[shard.role] = self._nested.get(shard.role, 0) + 1 if recovering else 0
+        if held is None:
+            recovering = log is not None and any(
+                not entry.ended_ms and partition_of(txn) in partitions
+                for txn, entry in log.transactions.items()
+            )
+        else:
+            recovering = any(txn.recovered for txn in held)
+        nested = self._nested[role] = self._nested.get(role, 0) + 1 if recovering else 0
         if nested == NESTED:
             self.marks.fire("9")
-        answered = {answer.outcome.transaction for answer in self._cluster.answers}
-        for txn in shard.open:
+        answered = {answer.outcome.transaction for answer in self._answers}
+        for txn in held or ():
             begun, decided = (
                 log is not None and txn.id in log.transactions,
-                txn.id in self._cluster.decisions,
+                txn.id in self._decisions,
             )
             if decided and txn.id not in answered:
                 self.marks.fire("6")
             for row in _died_with(txn, begun=begun, sent=txn.id in self._sent, decided=decided):
                 self.marks.fire(row)
-        for record in shard.unlogged:
+        for record in unlogged:
             entry = (
                 log.transactions.get(record.transaction)
                 if log is not None and isinstance(record, Ended)
@@ -147,35 +142,23 @@ class FailureCoverage:
             if entry is not None and not entry.ended_ms:
                 self.marks.fire("8")
 
-    def _recovering(self, shard: SimulatedShard, log: LogContents | None) -> bool:
-        if shard.serving:
-            return any(txn.recovered for txn in shard.open)
-        mine = set(shard.partitions)
-        return log is not None and any(
-            not e.ended_ms and partition_of(txn) in mine for txn, e in log.transactions.items()
-        )
-
-    def _service_dying(self, service: SimulatedService, when: str) -> None:
-        if not service.commands or when not in (Point.WRITE, Point.SYNC, Point.SYNCED):
+    def service_dying(self, commands: Collection[Command], when: str) -> None:
+        if not commands or when not in (Point.WRITE, Point.SYNC, Point.SYNCED):
             return
         self.marks.fire({Point.WRITE: "17", Point.SYNC: "19", Point.SYNCED: "18"}[Point(when)])
-        for kind in {command.kind for command in service.commands} & _DURING.keys():
+        for kind in {command.kind for command in commands} & _DURING.keys():
             self.marks.fire(_DURING[kind])
-        if len(service.commands) > 1:
+        if len(commands) > 1:
             self.marks.fire("22")
 
-    def lost(self, message: Message) -> None:
-        """Note that a message is lost."""
-        self.marks.fire("27" if message.method in _REPLIES else "26")
+    def lost(self, method: str) -> None:
+        self.marks.fire("27" if method in _REPLIES else "26")
 
-    def cut(self, message: Message, target: str) -> None:
-        """Note that a message is stopped by a cut connection."""
-        if (target, message.source.role) not in self._cluster.cuts:
+    def cut(self, *, both_ways: bool) -> None:
+        if not both_ways:
             self.marks.fire("40")
 
-    def arrived(
-        self, process: SimulatedProcess, message: Message, order: int, *, late: bool
-    ) -> None:
+    def arrived(self, source: str, target: str, order: int, *, late: bool) -> None:
         """Note that a message arrives, where messages may overtake each other.
 
         Args:
@@ -186,7 +169,7 @@ class FailureCoverage:
         """
         if late:
             self.marks.fire("37")
-        pair = (message.source.name, process.name)
+        pair = (source, target)
         if order < self._newest.get(pair, 0):
             self.marks.fire("36")
         else:
@@ -207,7 +190,7 @@ class FailureCoverage:
             before.key == answer.key
             and before.input == answer.input
             and before.outcome.transaction == outcome.transaction
-            for before in self._cluster.answers
+            for before in self._answers
         ):
             self.marks.fire("42")
         log = self._log() if outcome.code == ErrorCode.CANCELLED else None
@@ -215,26 +198,24 @@ class FailureCoverage:
         if entry is not None and not entry.begun.saga:
             self.marks.fire("47b")
 
-    def appended(self, request: AppendRequest, reply: AppendReply) -> None:
+    def appended(self, request: AppendRequest, reply: AppendReply, *, from_zombie: bool) -> None:
         """Note that the log has answered an append."""
         # A dropped append has no results.
         for item, result in zip(request.records, reply.results, strict=False):
             if result.status is AppendStatus.FENCED:
-                self._superseded(request.incarnation)
+                if from_zombie:
+                    self.marks.fire(ZOMBIE_SHARD)
                 if isinstance(item.record, Begun):
                     self.marks.fire("10d")
                 elif isinstance(item.record, Decided):
                     self.marks.fire("13")
 
-    def taking(self, request: TakeRequest, log: SimulatedLog) -> None:
-        """Note that partitions are about to be taken."""
-        for partition in request.partitions:
-            _, epoch, incarnation = log.owner(partition)
-            if incarnation == request.incarnation and any(
-                not entry.ended_ms and partition_of(txn) == partition and epoch_of(txn) == epoch
-                for txn, entry in log.contents.transactions.items()
-            ):
-                self.marks.fire("11")
+    def taking(self, request: TakeRequest, log: LogContents, owner: Callable[[int], Owner]) -> None:
+        for txn, entry in log.transactions.items():
+            if not entry.ended_ms and partition_of(txn) in request.partitions:
+                _, epoch, incarnation = owner(partition_of(txn))
+                if incarnation == request.incarnation and epoch_of(txn) == epoch:
+                    self.marks.fire("11")
 
     def committing(self, delay_ms: int) -> None:
         """Note how long a commit of appends takes in the log."""
@@ -324,11 +305,12 @@ class FailureCoverage:
         """Note a Rollback that found no row."""
         self.marks.fire("31")
 
-    def replied(self, service: str, reply: Reply, peer: str) -> None:
+    def replied(self, service: str, reply: Reply, *, to_zombie: bool) -> None:
         """Note a service's reply; what it says is durable."""
         kind, status = reply.kind, reply.status
         if status is Status.FENCED:
-            self._superseded(peer)
+            if to_zombie:
+                self.marks.fire(ZOMBIE_SHARD)
             if kind is Kind.COMMIT or kind is Kind.ROLLBACK:
                 self.marks.fire("14")
         elif status is Status.NO and reply.code in _UNSTORED:
@@ -357,16 +339,6 @@ class FailureCoverage:
         self.marks.fire("29" if reply.kind is Kind.COMMIT else "30")
         if any(other > reply.transaction for other in held):
             self.marks.fire("39")
-
-    def _superseded(self, incarnation: str) -> None:
-        """Note that an incarnation was refused; if it is still alive, two are alive at once."""
-        process = self._cluster.processes.get(incarnation)
-        if process is not None and self._cluster.roles.get(process.role) is not process:
-            self.marks.fire("12")
-
-    def _log(self) -> LogContents | None:
-        log = self._cluster.roles.get("log")
-        return log.contents if isinstance(log, SimulatedLog) and log.serving else None
 
     def _open(self) -> bool:
         log = self._log()

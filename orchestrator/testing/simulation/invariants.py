@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.saga import Saga
     from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, StepState
     from raytx.orchestrator.storage.memory.log_tables import LogContents
-    from raytx.orchestrator.testing.simulation.client import Answer
     from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+    from raytx.orchestrator.testing.simulation.workload import Answer
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
 _NEXT = {

@@ -82,6 +82,13 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         self.contents = self.cluster.stores.read_log(self._store.tables)
         self._note_decisions(self.contents.transactions.values())
 
+    def dying(self, when: str) -> None:
+        cluster = self.cluster
+        appending = self.serving and any(
+            call.method == "append" for one in cluster.processes.values() for call in one.calls
+        )
+        cluster.coverage.log_dying(cluster.stores.log_journal, when, appending=appending)
+
     def arrived(self, request: Message) -> None:
         if request.method == "append" and request.call not in self._superseded:
             self._superseded[request.call] = [
@@ -92,18 +99,20 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         if not self.serving:
             return
         if request.method == "take":
-            self.cluster.coverage.taking(_TAKE.decode(request.body), self)
+            self.cluster.coverage.taking(_TAKE.decode(request.body), self.contents, self.owner)
         if self.contents.expired(self.wall_ms() - self.cluster.options.retention_ms):
             self.loop.run(self.actor._writer.call, self._purge)
 
     def answering(self, request: Message, answer: bytes) -> str:
         if request.method == "append":
             append, reply = _APPEND.decode(request.body), _APPENDED.decode(answer)
-            self.cluster.coverage.appended(append, reply)
+            from_zombie = self.cluster.is_zombie(append.incarnation)
+            self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:
                 self._check_fence(request.call, reply)
                 records = [item.record for item in append.records]
-                self.cluster.operator.stored(zip(records, reply.results, strict=True))
+                for observe in self.cluster.on_stored:
+                    observe(list(zip(records, reply.results, strict=True)))
         return "answer"
 
     def _check_fence(self, call: Call, reply: AppendReply) -> None:

@@ -33,6 +33,7 @@ class Operator:
         # Stored Parked records; a repeated append contains them again.
         self._stored_parked: set[Parked] = set()
         self._paused: set[tuple[str, str]] = set()
+        cluster.on_stored.append(self.stored)
 
     def plan(self) -> None:
         """Schedule actions at random times."""

@@ -1,20 +1,101 @@
-"""The systems outside: they keep what a call did, even if the caller died before the answer."""
+"""External systems: they keep the effect of a call even if its caller dies before the answer.
+
+A fake provider outlives a simulated run, and the next run has the same ids, so each run has its own
+`ProviderBooks`.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import NamedTuple
 
 from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.records import Decided, Decision
 from raytx.orchestrator.core.saga import decode_plain
-from raytx.orchestrator.testing.simulation.provider_books import HoldState, ProviderBooks
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.messages import Command
-    from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
+
+class HoldState(StrEnum):
+    """What has become of a hold."""
+
+    IGNORED = "ignored as a repeat of another request's idempotency key"
+    HELD = auto()
+    CAPTURED = auto()
+    RELEASED = auto()
+
+
+@dataclass(slots=True)
+class Hold:
+    """Something that a provider was to hold, and the step whose handler asked for it."""
+
+    transaction: str
+    step: str
+    state: HoldState
+
+
+class ProviderBooks:
+    """What one service's provider has done in one run.
+
+    A request does nothing if an earlier one, of any kind, had its `idempotency_key`.
+
+    Attributes:
+        holds: by the names that the stand-in has given them.
+    """
+
+    def __init__(self) -> None:
+        self.holds: dict[str, Hold] = {}
+        self._keys: set[str] = set()
+        self._step = ("", "")
+
+    def hold(self, name: str, idempotency_key: str = "") -> None:
+        """Record an authorization or reservation; a name is held only once."""
+        hold = self.holds.setdefault(name, Hold(*self._step, HoldState.IGNORED))
+        if self._admit(idempotency_key) and hold.state is HoldState.IGNORED:
+            self.holds[name] = Hold(*self._step, HoldState.HELD)
+
+    def capture(self, name: str, idempotency_key: str = "") -> None:
+        """Make final what is held under this name, if anything is."""
+        hold = self.holds.get(name)
+        if self._admit(idempotency_key) and hold and hold.state is HoldState.HELD:
+            hold.state = HoldState.CAPTURED
+
+    def release(self, name: str, idempotency_key: str = "") -> None:
+        """Undo what is held or captured under this name, if anything is."""
+        hold = self.holds.get(name)
+        if self._admit(idempotency_key) and hold and hold.state is not HoldState.IGNORED:
+            hold.state = HoldState.RELEASED
+
+    @contextmanager
+    def opened_for(self, transaction: str, step: str) -> Iterator[None]:
+        """Let `provider_books` return these books while a handler of the step runs."""
+        self._step = transaction, step
+        token = _opened.set(self)
+        try:
+            yield
+        finally:
+            _opened.reset(token)
+
+    def _admit(self, idempotency_key: str) -> bool:
+        is_new = not idempotency_key or idempotency_key not in self._keys
+        self._keys.add(idempotency_key)
+        return is_new
+
+
+def provider_books() -> ProviderBooks:
+    """Return the books in which a fake provider records the current request's effect.
+
+    Outside a simulated run, and in an `ask_x`, they are temporary and are not checked.
+    """
+    return _opened.get(None) or ProviderBooks()
+
+
+_opened: ContextVar[ProviderBooks] = ContextVar("provider_books")
 
 
 class Effect(NamedTuple):

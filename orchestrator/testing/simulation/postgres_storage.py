@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 
@@ -60,13 +60,8 @@ from raytx.orchestrator.testing.scratch_database import (
     drop_scratch,
     scratch_database,
 )
-from raytx.orchestrator.testing.simulation.sql_storage import SqlStores
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-    from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-    from raytx.orchestrator.testing.simulation.storage import Stores
-    from raytx.orchestrator.testing.simulation.workload import InitialState
+from raytx.orchestrator.testing.simulation.storage import InitialState, SqlStores, Stores
+from raytx.orchestrator.testing.simulation.world import World
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +81,9 @@ class InitialSchema:
     decisions: Mapping[str, Decided] = field(default_factory=dict)
     ended_ms: int = 0
 
-    def stores(self, cluster: SimulatedCluster) -> Stores:
+    def stores(self, world: World) -> Stores:
         """Return stores for one cluster that begin with this state."""
-        return PostgresStores(cluster, self)
+        return PostgresStores(world, self)
 
 
 @contextmanager
@@ -131,15 +126,15 @@ class PostgresStores(SqlStores):
     """The stores of one cluster.
 
     Args:
-        cluster: decides about faults and crashes.
+        world: decides about faults and crashes.
         initial: the schema at the beginning.
 
     Attributes:
         outage: a failure of the real server, which is no finding; `close` raises it.
     """
 
-    def __init__(self, cluster: SimulatedCluster, initial: InitialSchema) -> None:
-        super().__init__(cluster)
+    def __init__(self, world: World, initial: InitialSchema) -> None:
+        super().__init__(world)
         self.initial = initial
         self.outage: psycopg.Error | None = None
         self._full: set[str] = set()
@@ -151,14 +146,14 @@ class PostgresStores(SqlStores):
             self._database.restore()
 
     def open_log(self) -> LogTables:
-        return _LogTables(self, "log", self._cluster.run)
+        return _LogTables(self, "log", self._world.run)
 
     def open_service(self, name: str) -> ServiceTables:
-        has_own_tables = self._cluster.app.by_service[name].has_own_tables
-        return (_AppTables if has_own_tables else _ServiceTables)(self, name, self._cluster.run)
+        has_own_tables = self._world.app.by_service[name].has_own_tables
+        return (_AppTables if has_own_tables else _ServiceTables)(self, name, self._world.run)
 
     def read_service(self, name: str) -> LedgerReader:
-        service: Any = self._cluster.app.by_service[name]
+        service: Any = self._world.app.by_service[name]
         database = self._database
         if database is None or not service.has_own_tables:
             return super().read_service(name)
@@ -175,15 +170,15 @@ class PostgresStores(SqlStores):
         self.initial.connection.script("COMMIT")
         if self._database is not None:
             self._database.save()
-        cluster = self._cluster
-        return replace(self.initial, decisions=dict(cluster.decisions), ended_ms=cluster.now_ms)
+        world = self._world
+        return replace(self.initial, decisions=dict(world.decisions), ended_ms=world.now_ms)
 
     def close(self) -> None:
         if self.outage is not None:
             raise self.outage
         self.initial.connection.driver.rollback()
 
-    def died(self, process: SimulatedProcess) -> None:
+    def died(self, role: str) -> None:
         """Do nothing: the server keeps what was committed."""
 
     def fill(self, name: str) -> None:
@@ -197,13 +192,13 @@ class PostgresStores(SqlStores):
 
     def at(self, point: Point, name: str) -> None:
         """Let the process crash, or its turn fail, before or after a commit."""
-        cluster = self._cluster
-        if cluster.watched:
-            cluster.point(point.value, name)
+        world = self._world
+        if world.watched:
+            world.point(point.value, name)
         # `disk_error` is the probability for a whole commit
-        error = cluster.options.disk_error / 2
-        if error and cluster.faulty and cluster.rng.hits("disk_error", error):
-            cluster.coverage.disk_failed()
+        error = world.options.disk_error / 2
+        if error and world.faulty and world.rng.hits("disk_error", error):
+            world.coverage.disk_failed()
             raise StoreError("a failed commit")
 
     def _read(self, name: str) -> Snapshot:

@@ -1,41 +1,46 @@
-"""One process of a simulated cluster: a production actor on a simulated loop, clock and network."""
+"""Production actors in simulated processes, and the faulty network between them."""
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
+import traceback
+from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
 from raytx.orchestrator.core.messages import ClientBatch, CommandBatch
+from raytx.orchestrator.core.records import AppendResult, Record
 from raytx.orchestrator.core.settings import FaultSettings, LogLevel, Transport, make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, InvariantViolation
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, ActorPort, MakePort
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
+from raytx.orchestrator.testing.simulation.fault_options import Options
+from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
+from raytx.orchestrator.testing.simulation.storage import InitialState
+from raytx.orchestrator.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
+from raytx.orchestrator.transaction_log.store import StaleMemoryError
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-
+# How long it may take to notice that a call has failed
+BROKEN_MS = 400
+RESTART_MS = (60, 900)
+# Longer than every timeout
+LATE_MS = 60_000
 # Short, since a schedule lasts seconds
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
 COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
-
-
-class Crashed(BaseException):
-    """The simulated process that is running has been killed.
-
-    Not an Exception, so that no handler of the product catches it.
-    """
 
 
 class Call(NamedTuple):
@@ -63,6 +68,306 @@ class Message(NamedTuple):
     body: Any
 
 
+class Network(World):
+    """The processes of a cluster, the messages between them, and the queue of all events."""
+
+    points = messages = 0
+    # Points at which the running process crashes, counted from 1
+    crash_points: frozenset[int] = frozenset()
+    point_names: list[str] | None = None
+    # A scenario chooses crashes and message faults with these
+    crashes_at: Callable[[Any, str, str, str], bool] | None = None
+    fault_of: Callable[[Message], str | None] | None = None
+    # The same for requests to the provider of a service: the fault, and when they arrive
+    provider_fault_of: Callable[[str], tuple[str, int] | None] | None = None
+    _running: SimulatedProcess | None = None
+    # The point at which the running process is crashing
+    _crashed_when = ""
+    _order = 0
+
+    def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
+        super().__init__(initial.app, options, rng, initial.decisions)
+        self.initial, self.shards = initial, options.shards
+        # By number of the message: "lose", "double", "late" or "swap"
+        self.message_faults: Mapping[int, str] = {}
+        self.service_faults = self._choose_service_faults()
+        # The current process of each role, and a predecessor that is still alive
+        self.roles: dict[str, SimulatedProcess] = {}
+        self.zombies: dict[str, SimulatedProcess] = {}
+        # All processes that are alive, by name
+        self.processes: dict[str, SimulatedProcess] = {}
+        self.cuts: set[tuple[str, str]] = set()
+        # Called with the records of every append that the log has answered, and their results
+        self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
+        self.stores = initial.stores(self)
+        # Time, order, process, and an action or a message
+        self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
+        self._numbers: dict[str, int] = {}
+        self._all_processes: list[SimulatedProcess] = []
+        self._may_overtake = options.delay_ms > 1 or options.late > 0
+
+    @abstractmethod
+    def _make_process(self, role: str, number: int) -> SimulatedProcess: ...
+
+    @property
+    def wall_ms(self) -> int:
+        """The time of the wall clock, in Unix ms."""
+        return WALL_MS + self.initial.ended_ms + self.now_ms + self.jumped_ms
+
+    def start(self, role: str) -> None:
+        """Start a process in a role; one that still runs there goes on as a zombie."""
+        number = self._numbers[role] = self._numbers.get(role, 0) + 1
+        process = self._make_process(role, number)
+        previous = self.roles.get(role)
+        if previous is not None and previous.alive:
+            self.zombies[role] = previous
+        self.roles[role] = self.processes[process.name] = process
+        self._all_processes.append(process)
+        self.note("start", process.name)
+        self.run_as(process, process.loop.run, process.boot)
+
+    def crash(self, process: SimulatedProcess, why: str = "killed") -> None:
+        """Kill a process; its successor starts after a while."""
+        if not process.alive:
+            return
+        self.note(why, process.name)
+        when, self._crashed_when = self._crashed_when, ""
+        if why == "superseded":
+            self.coverage.superseded(process.role)
+        else:
+            process.dying(when)
+        process.alive = False
+        self.processes.pop(process.name, None)
+        for call in process.received:
+            call.caller.fail_after(1, call)
+        if self.zombies.get(process.role) is process:
+            del self.zombies[process.role]
+        if process.role in self.stores.names:
+            self.stores.died(process.role)
+        if self.roles.get(process.role) is process:
+            del self.roles[process.role]
+            delay_ms = self.rng.between("restart", *RESTART_MS) if self.faulty else RESTART_MS[0]
+            self.after(delay_ms, None, lambda: self.start_missing(process.role))
+
+    def run_as(
+        self, process: SimulatedProcess | None, action: Callable[..., None], *arguments: Any
+    ) -> None:
+        """Run an action as one process, which crashes if the action says so."""
+        before, self._running = self._running, process
+        try:
+            action(*arguments)
+        except Crashed:
+            if process is not None:
+                self.crash(process, "crashed")
+        except SupersededError:
+            assert process is not None
+            self.crash(process, "superseded")
+        except StaleMemoryError:
+            assert process is not None
+            self.crash(process, "could not read its store")
+        except OSError as error:
+            assert process is not None
+            self.crash(process, f"died of {error.strerror or error}")
+        except ViolationError:
+            raise
+        except InvariantViolation as error:
+            self.violation("M", f"{process}: {error}")
+        # The product must not raise anything here, so everything is a bug.
+        except Exception as error:  # noqa: BLE001
+            where = "".join(traceback.format_exception(error)[-3:])
+            self.violation("bug", f"{process} raised {type(error).__name__}: {error}\n{where}")
+        finally:
+            self._running = before
+
+    def freeze(self, process: SimulatedProcess) -> None:
+        """Stop a process, as SIGSTOP does; its events wait."""
+        if process.alive:
+            self.note("stopped", process.name)
+            process.frozen = True
+
+    def thaw(self, process: SimulatedProcess) -> None:
+        """Continue a stopped process; its waiting events happen in random order."""
+        if not process.frozen:
+            return
+        self.note("continued", process.name)
+        process.frozen, process.continued_ms = False, self.now_ms
+        held, process.held = process.held, []
+        if self.faulty:
+            held = self.rng.shuffled("thaw", held)
+        for action in held:
+            self.after(0, process, action)
+
+    def _choose_service_faults(self) -> Mapping[str, FaultSettings]:
+        if not self.options.decline and not self.options.transient:
+            return {}
+        faults = FaultSettings(
+            seed=self.rng.between("service", 1, 1 << 30),
+            decline=self.options.decline,
+            transient=self.options.transient,
+        )
+        return {service.name: faults for service in self.app.services}
+
+    def start_missing(self, role: str) -> None:
+        """Start a role that has no process, unless it is no longer wanted."""
+        wanted = not role.startswith("shard-") or int(role[6:]) < self.shards
+        if role not in self.roles and wanted:
+            self.start(role)
+
+    def after(
+        self, delay_ms: int, process: SimulatedProcess | None, action: Callable[[], None]
+    ) -> None:
+        """Schedule an action, for a process if it is still alive then."""
+        self._order += 1
+        heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, process, action))
+
+    def run_until(self, end_ms: int) -> None:
+        """Run all events that are due by then."""
+        events = self._events
+        while events and events[0][0] <= end_ms:
+            at_ms, order, process, action = heapq.heappop(events)
+            self.now_ms = at_ms
+            if process is None:
+                if type(action) is Message:
+                    self._arrive(action, order)
+                else:
+                    action()
+            elif process.frozen:
+                process.held.append(action)
+            elif process.alive:
+                self.run_as(process, action)
+        self.now_ms = end_ms
+
+    def send(self, message: Message) -> None:
+        """Send a message, which faults may lose, repeat or delay."""
+        if self.watched:
+            self.point("before sending", message.method)
+        self.messages += 1
+        options, rng = self.options, self.rng
+        if not self.faulty:
+            planned = (
+                self.message_faults.get(self.messages)
+                if self.fault_of is None
+                else self.fault_of(message)
+            )
+            if planned is None:
+                self._deliver_after(1, message)
+            else:
+                self._send_faulty(message, planned)
+            return
+        target = message.target if isinstance(message.target, str) else message.target.role
+        if self.cuts and (message.source.role, target) in self.cuts:
+            self.note("cut", f"{message.method} to {target}")
+            self.coverage.cut(both_ways=(target, message.source.role) in self.cuts)
+            self._break(message)
+            return
+        if options.lose and rng.hits("lose", options.lose):
+            self.note("lost", f"{message.method} to {target}")
+            self.coverage.lost(message.method)
+            self._break(message)
+            return
+        delay_ms = self._delay_ms()
+        self._deliver_after(delay_ms, message)
+        if delay_ms == options.late_ms and rng.between("gives up", 0, 1):
+            self._break(message)
+        if options.double and rng.hits("double", options.double):
+            self.note("doubled", f"{message.method} to {target}")
+            self._deliver_after(self._delay_ms(), message)
+
+    def _break(self, message: Message) -> None:
+        """Fail the call of a message; whether it has run, or will, the caller cannot know."""
+        delay_ms = self.rng.between("broken", 1, BROKEN_MS) if self.faulty else BROKEN_MS
+        message.call.caller.fail_after(delay_ms, message.call)
+
+    def _delay_ms(self) -> int:
+        options, rng = self.options, self.rng
+        if options.late and rng.hits("late", options.late):
+            return options.late_ms
+        return 1 if options.delay_ms <= 1 else rng.between("delay", 1, options.delay_ms)
+
+    def _send_faulty(self, message: Message, fault: str) -> None:
+        self.note(fault, f"{message.method} from {message.source.name}")
+        self._may_overtake = True
+        if fault == "double":
+            self._deliver_after(1, message)
+            self._deliver_after(3, message)
+        elif fault == "late":
+            self._break(message)
+            order = self._order + 1
+            self.after(LATE_MS, None, lambda: self._arrive(message, order, late=True))
+        elif fault == "swap":
+            self._deliver_after(25, message)
+        else:
+            self.coverage.lost(message.method)
+            self._break(message)
+
+    def _deliver_after(self, delay_ms: int, message: Message) -> None:
+        self._order += 1
+        heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, None, message))
+
+    def _arrive(self, message: Message, order: int, *, late: bool = False) -> None:
+        target = message.target
+        process = self._process_of(target) if isinstance(target, str) else target
+        if process is None or not process.alive:
+            self._break(message)
+            return
+        if isinstance(target, str):
+            process.received.setdefault(message.call)
+        if self._may_overtake:
+            self.coverage.arrived(message.source.name, process.name, order, late=late)
+        if process.frozen:
+            process.held.append(lambda: self._receive(process, message))
+        else:
+            self.run_as(process, self._receive, process, message)
+
+    def _receive(self, process: SimulatedProcess, message: Message) -> None:
+        self.note(message.method, process.name)
+        if self.watched:
+            self.point("on receiving", message.method)
+            process.handle(message)
+            self.point("after handling", message.method)
+        else:
+            process.handle(message)
+
+    def _process_of(self, role: str) -> SimulatedProcess | None:
+        zombie = self.zombies.get(role)
+        if zombie is not None and self.rng.hits("to zombie", 0.4):
+            return zombie
+        return self.roles.get(role)
+
+    def commit_ms(self, role: str) -> int:
+        """Return how long the next commit takes."""
+        slow_ms = self.options.slow_disk_ms
+        return (
+            self.rng.between("slow", 1, slow_ms)
+            if self.faulty and slow_ms and role in self.stores.names
+            else 1
+        )
+
+    def point(self, when: str, what: str) -> None:
+        """Pass a point where the running process may crash."""
+        process = self._running
+        if process is None or process.role == "client":
+            return
+        self.points += 1
+        if self.point_names is not None:
+            self.point_names.append(f"{process.role} {when} ({what})")
+        if self.points in self.crash_points or (
+            self.faulty and self.rng.hits("crash", self.options.crash)
+        ):
+            self._crash_here(process, when, what)
+        if self.crashes_at is not None and self.crashes_at(self, process.role, when, what):
+            self._crash_here(process, when, what)
+
+    def _crash_here(self, process: SimulatedProcess, when: str, what: str) -> None:
+        self.note("crashes", f"{process.name} {when} ({what})")
+        self._crashed_when = when
+        raise Crashed
+
+    def is_zombie(self, name: str) -> bool:
+        process = self.processes.get(name)
+        return process is not None and self.roles.get(process.role) is not process
+
+
 class SimulatedProcess(Process):
     """Runs until it crashes, and may be stopped for a while; subclasses observe their actors.
 
@@ -73,7 +378,7 @@ class SimulatedProcess(Process):
 
     actor: Any = None
 
-    def __init__(self, cluster: SimulatedCluster, role: str, number: int) -> None:
+    def __init__(self, cluster: Network, role: str, number: int) -> None:
         self.cluster = cluster
         self.role = role
         self.name = f"{role}/{number}"
@@ -147,6 +452,9 @@ class SimulatedProcess(Process):
         else:
             self.arrived(message)
             self.loop.run(self._serve, message)
+
+    def dying(self, when: str) -> None:
+        """Observe this process's crash at a point; "" = between two events."""
 
     def arrived(self, request: Message) -> None:
         """Observe a request before the actor gets it."""

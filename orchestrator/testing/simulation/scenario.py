@@ -13,12 +13,13 @@ from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.testing.simulation.cluster import LATE_MS, SimulatedCluster, ViolationError
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.fault_options import Options
-from raytx.orchestrator.testing.simulation.process import Message
+from raytx.orchestrator.testing.simulation.process import LATE_MS, Message
 from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.simulator import run_opening, tell
+from raytx.orchestrator.testing.simulation.world import ViolationError
 
 POINTS = (
     "before sending",

@@ -10,15 +10,18 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.messages import OutcomeStatus
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster, ViolationError
-from raytx.orchestrator.testing.simulation.failure_marks import Marks
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options, draw
 from raytx.orchestrator.testing.simulation.invariants import findings
+from raytx.orchestrator.testing.simulation.operator import Operator
 from raytx.orchestrator.testing.simulation.seeded_random import Draw, SeededRandom
+from raytx.orchestrator.testing.simulation.world import ViolationError
 
 if TYPE_CHECKING:
     from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-    from raytx.orchestrator.testing.simulation.workload import InitialState, Workload
+    from raytx.orchestrator.testing.simulation.storage import InitialState
+    from raytx.orchestrator.testing.simulation.workload import Workload
 
 # Simulated time: what has not ended by then never will.
 HEAL_MS = 400_000
@@ -106,9 +109,11 @@ def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
     cluster.watched = cluster.options.crash > 0
     _plan_load(cluster, workload, seed)
     _plan_faults(cluster)
-    cluster.operator.plan()
+    operator = Operator(cluster)
+    operator.plan()
     cluster.run_until(BOOT_MS + cluster.options.phase_ms)
     heal(cluster)
+    operator.resume_all()
     settle(cluster)
 
 
@@ -120,7 +125,6 @@ def heal(cluster: SimulatedCluster) -> None:
         cluster.stores.make_room(role)
     for process in list(cluster.processes.values()):
         cluster.thaw(process)
-    cluster.operator.resume_all()
 
 
 def settle(cluster: SimulatedCluster, limit_ms: int = HEAL_MS) -> None:

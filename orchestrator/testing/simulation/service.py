@@ -31,14 +31,18 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
-from raytx.orchestrator.testing.simulation.process import COMMANDS, Message, SimulatedProcess
+from raytx.orchestrator.testing.simulation.process import (
+    COMMANDS,
+    Message,
+    Network,
+    SimulatedProcess,
+)
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from raytx.actors.runtime.operation import State
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 
 # How long a service waits for the answers to its questions about prepared steps
 INQUIRE_MS_MAX = 2_000
@@ -66,7 +70,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         asked: by running call to the outside, the (transaction, step) that waits for it.
     """
 
-    def __init__(self, cluster: SimulatedCluster, role: str, number: int) -> None:
+    def __init__(self, cluster: Network, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
         self.asked: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
@@ -127,6 +131,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.rebuilt()
+
+    def dying(self, when: str) -> None:
+        self.cluster.coverage.service_dying(self.commands, when)
 
     def arrived(self, request: Message) -> None:
         batch = COMMANDS.decode(request.body)
@@ -199,7 +206,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         target = cluster.processes.get(sender.name)
         for reply in replies:
             is_new = self._replied(sender, reply)
-            cluster.coverage.replied(self.role, reply, sender.name)
+            cluster.coverage.replied(self.role, reply, to_zombie=cluster.is_zombie(sender.name))
             if is_new and isinstance(target, SimulatedShard) and reply.status not in _UNFENCED:
                 self._check_fence(target, partition_of(reply.transaction))
             if reply.status is Status.VIOLATION:

@@ -101,6 +101,10 @@ class SimulatedShard(SimulatedProcess):
             }
         return answer
 
+    def dying(self, _when: str) -> None:
+        held = self.open if self.serving else None
+        self.cluster.coverage.shard_dying(self.role, self.partitions, held, self.unlogged)
+
     def arrived(self, request: Message) -> None:
         coverage = self.cluster.coverage
         if request.method == "exchange":

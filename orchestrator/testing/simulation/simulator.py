@@ -11,12 +11,14 @@ from functools import lru_cache, partial
 
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
-from raytx.orchestrator.testing.simulation.cluster import WALL_MS, SimulatedCluster
-from raytx.orchestrator.testing.simulation.failure_marks import Marks
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.schedule import Run, run_schedule, settle
 from raytx.orchestrator.testing.simulation.seeded_random import Draw, SeededRandom
-from raytx.orchestrator.testing.simulation.workload import InitialState, Workload, empty_journals
+from raytx.orchestrator.testing.simulation.storage import InitialState, empty_journals
+from raytx.orchestrator.testing.simulation.workload import Workload
+from raytx.orchestrator.testing.simulation.world import WALL_MS
 
 # Frequent collections find a schedule's garbage while it is still in the processor's cache.
 GC_THRESHOLDS = (2_000, 20, 1_000)

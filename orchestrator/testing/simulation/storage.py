@@ -1,21 +1,32 @@
-"""The durable data of a simulated cluster: a port, and the journals that most schedules use."""
+"""The durable data of a simulated cluster: a port, journals in memory, and SQL readers."""
+
+# ruff: noqa: ARG002 - `Stores` explains the methods and their arguments
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol
 
+from raytx.orchestrator.admin.audit import audit_snapshots
+from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.storage.log_rows import digest_of_key, load_stored
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreError, StoreFullError
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.runtime.participant import LedgerReader, StepState
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-    from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-    from raytx.orchestrator.testing.simulation.workload import InitialJournals, InitialState
+from raytx.orchestrator.storage.tables import (
+    LogTables,
+    ServiceTables,
+    Snapshot,
+    StoreError,
+    StoreFullError,
+)
+from raytx.orchestrator.testing.simulation.world import World
+from raytx.orchestrator.transaction_log.reader import LogReader
 
 
 class Stores(Protocol):
@@ -57,7 +68,7 @@ class Stores(Protocol):
     def close(self) -> None:
         """Close all files."""
 
-    def died(self, process: SimulatedProcess) -> None:
+    def died(self, role: str) -> None:
         """Handle the death of a process, possibly with a loss of power."""
 
     def fill(self, name: str) -> None:
@@ -70,31 +81,76 @@ class Stores(Protocol):
         """Return whether a process should wait for room; False where it finds out by writing."""
 
 
+class InitialState(Protocol):
+    """The durable state of a deployment without open transactions.
+
+    Attributes:
+        app: services and sagas.
+        decisions: of the transactions in it.
+        ended_ms: simulated time that has passed.
+    """
+
+    @property
+    def app(self) -> App: ...
+
+    @property
+    def decisions(self) -> Mapping[str, Decided]: ...
+
+    @property
+    def ended_ms(self) -> int: ...
+
+    def stores(self, world: World) -> Stores:
+        """Return stores for one cluster that begin with this state."""
+
+
+@dataclass(frozen=True, slots=True)
+class InitialJournals:
+    """A state in journals.
+
+    Attributes:
+        entries: of each role's journal.
+    """
+
+    app: App
+    entries: Mapping[str, Sequence[Any]]
+    decisions: Mapping[str, Decided] = field(default_factory=dict)
+    ended_ms: int = 0
+
+    def stores(self, world: World) -> Stores:
+        """Return journals for one cluster that begin with these entries."""
+        return JournalStores(world, self)
+
+
+def empty_journals(app: App) -> InitialJournals:
+    """Return the state before any transaction."""
+    return InitialJournals(app, {"log": (), **{service.name: () for service in app.services}})
+
+
 class JournalStores:
     """Journals in memory: batches are written, synced, and lost.
 
     Args:
-        cluster: decides about faults and crashes.
+        world: decides about faults and crashes.
         initial: the entries at the beginning.
     """
 
-    def __init__(self, cluster: SimulatedCluster, initial: InitialJournals) -> None:
+    def __init__(self, world: World, initial: InitialJournals) -> None:
         self.names: Collection[str] = initial.entries.keys()
         self.journals = {name: Journal(name, entries) for name, entries in initial.entries.items()}
         for journal in self.journals.values():
             journal.at = self._at
         self.log_journal: Journal | None = self.journals["log"]
-        self._cluster, self._initial = cluster, initial
+        self._world, self._initial = world, initial
 
     def open_log(self) -> LogTables:
         """Open the log's journal as its new owner."""
-        return MemoryLogTables(self.journals["log"], self._cluster.run)
+        return MemoryLogTables(self.journals["log"], self._world.run)
 
     def open_service(self, name: str) -> ServiceTables:
         """Open a service's journal as its new owner."""
         if self.journals[name].is_full:
             raise StoreFullError(28, "no space left on device")
-        return MemoryServiceTables(self.journals[name], self._cluster.run)
+        return MemoryServiceTables(self.journals[name], self._world.run)
 
     def read_log(self, owner: LogTables | None = None) -> LogContents:
         """Return the contents of the log's journal."""
@@ -104,11 +160,11 @@ class JournalStores:
 
     def read_service(self, name: str) -> LedgerReader:
         """Return a reader of a service's journal."""
-        return self._cluster.app.by_service[name].local_reader(self.journals[name])
+        return self._world.app.by_service[name].local_reader(self.journals[name])
 
     def history_of(self, name: str) -> Iterator[StepState]:
         """Yield every state that any step has had, in the order of writing."""
-        return self._cluster.app.by_service[name].local_history(self.journals[name])
+        return self._world.app.by_service[name].local_history(self.journals[name])
 
     def has_written(self, name: str) -> bool:
         """Return whether a service has written anything, apart from opening its file."""
@@ -124,8 +180,8 @@ class JournalStores:
         return replace(
             self._initial,
             entries=entries,
-            decisions=dict(self._cluster.decisions),
-            ended_ms=self._cluster.now_ms,
+            decisions=dict(self._world.decisions),
+            ended_ms=self._world.now_ms,
         )
 
     def close(self) -> None:
@@ -133,16 +189,16 @@ class JournalStores:
         for journal in self.journals.values():
             del journal.at
 
-    def died(self, process: SimulatedProcess) -> None:
+    def died(self, role: str) -> None:
         """Handle the death of a process, possibly with a loss of power."""
-        cluster, journal = self._cluster, self.journals[process.role]
-        if cluster.faulty and cluster.rng.hits("power", cluster.options.power):
+        world, journal = self._world, self.journals[role]
+        if world.faulty and world.rng.hits("power", world.options.power):
             unsynced = len(journal.entries) - journal.synced
-            cluster.coverage.power_failed(
-                journal, journal.lose_unsynced(cluster.rng.between("kept", 0, unsynced))
+            world.coverage.power_failed(
+                journal, journal.lose_unsynced(world.rng.between("kept", 0, unsynced))
             )
-        elif cluster.power_fails:
-            cluster.coverage.power_failed(journal, journal.lose_unsynced(0))
+        elif world.power_fails:
+            world.coverage.power_failed(journal, journal.lose_unsynced(0))
 
     def fill(self, name: str) -> None:
         """Fill a disk."""
@@ -157,19 +213,58 @@ class JournalStores:
         return self.journals[name].is_full
 
     def _at(self, journal: Journal, point: Point) -> None:
-        cluster = self._cluster
-        if cluster.watched:
-            cluster.point(point.value, journal.name)
-        error = cluster.options.disk_error
-        if (
-            point is Point.SYNC
-            and cluster.faulty
-            and error
-            and cluster.rng.hits("disk_error", error)
-        ):
-            if cluster.rng.between("applied", 0, 1):
+        world = self._world
+        if world.watched:
+            world.point(point.value, journal.name)
+        error = world.options.disk_error
+        if point is Point.SYNC and world.faulty and error and world.rng.hits("disk_error", error):
+            if world.rng.between("applied", 0, 1):
                 journal.synced = len(journal.entries)
             else:
                 del journal.entries[-1]
-            cluster.coverage.disk_failed()
+            world.coverage.disk_failed()
             raise StoreError(5, "input/output error")
+
+
+class SqlStores(ABC):
+    """The part of `Stores` that reads, through snapshots."""
+
+    log_journal: Journal | None = None
+
+    def __init__(self, world: World) -> None:
+        self.names: Collection[str] = ("log", *world.app.by_service)
+        self._world = world
+
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
+        contents = LogContents()
+        with closing(self._read("log")) as sql:
+            contents.meta.update(sql.meta)
+            stored = load_stored(sql, [txn for (txn,) in sql.rows("SELECT txn FROM transactions")])
+        for one in sorted(stored, key=lambda one: one.begun.transaction):
+            contents.transactions[one.begun.transaction] = one
+            contents.keys[digest_of_key(one.begun.key)] = one.begun.transaction
+        return contents
+
+    def read_service(self, name: str) -> LedgerReader:
+        return self._world.app.by_service[name].reader(self._read(name))
+
+    def history_of(self, name: str) -> Iterator[StepState]:
+        """Yield nothing: a ledger keeps no history."""
+        return iter(())
+
+    def has_written(self, name: str) -> bool:
+        """Return False: that is not known here."""
+        return False
+
+    def damages(self) -> Iterator[str]:
+        """Yield what the product's own audit finds."""
+        readers = {name: self.read_service(name) for name in self._world.app.by_service}
+        with closing(LogReader(self._read("log"))) as log:
+            report = audit_snapshots(self._world.app, log, readers, log)
+        for reader in readers.values():
+            reader.close()
+        return iter([f"{found.check}: {found.text}" for found in report.examples])
+
+    @abstractmethod
+    def _read(self, name: str) -> Snapshot:
+        """Take a snapshot of a role's store."""

@@ -1,63 +1,21 @@
-"""What a simulated cluster runs: an app, the saga under test, and the state to begin with."""
+"""The requests of simulated callers, and the answers that they get."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import NamedTuple
 
-from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.core.messages import OutcomeMessage
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.testing.simulation.storage import JournalStores, Stores
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 
 
-class InitialState(Protocol):
-    """The durable state of a deployment without open transactions.
+class Answer(NamedTuple):
+    """The answer to one request of a caller; `cancel` = the request was a cancel."""
 
-    Attributes:
-        app: services and sagas.
-        decisions: of the transactions in it.
-        ended_ms: simulated time that has passed.
-    """
-
-    @property
-    def app(self) -> App: ...
-
-    @property
-    def decisions(self) -> Mapping[str, Decided]: ...
-
-    @property
-    def ended_ms(self) -> int: ...
-
-    def stores(self, cluster: SimulatedCluster) -> Stores:
-        """Return stores for one cluster that begin with this state."""
-
-
-@dataclass(frozen=True, slots=True)
-class InitialJournals:
-    """A state in journals.
-
-    Attributes:
-        entries: of each role's journal.
-    """
-
-    app: App
-    entries: Mapping[str, Sequence[Any]]
-    decisions: Mapping[str, Decided] = field(default_factory=dict)
-    ended_ms: int = 0
-
-    def stores(self, cluster: SimulatedCluster) -> Stores:
-        """Return journals for one cluster that begin with these entries."""
-        return JournalStores(cluster, self)
-
-
-def empty_journals(app: App) -> InitialJournals:
-    """Return the state before any transaction."""
-    return InitialJournals(app, {"log": (), **{service.name: () for service in app.services}})
+    key: str
+    input: bytes
+    outcome: OutcomeMessage
+    cancel: bool
 
 
 class Workload:

@@ -1,0 +1,117 @@
+"""The clock, the random faults and the history that all parts of a simulated cluster share.
+
+Nothing runs concurrently and nothing waits: events happen one at a time in the order of simulated
+time, so the same seed and options always give the same run.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Mapping
+
+from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.testing.simulation.failure_coverage import FailureCoverage
+from raytx.orchestrator.testing.simulation.fault_options import Options
+from raytx.orchestrator.testing.simulation.outside import Outside
+from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
+from raytx.orchestrator.testing.simulation.workload import Answer
+
+WALL_MS = 1_700_000_000_000
+
+
+class Crashed(BaseException):
+    """The simulated process that is running has been killed.
+
+    Not an Exception, so that no handler of the product catches it.
+    """
+
+
+class ViolationError(Exception):
+    """A guarantee was broken.
+
+    Args:
+        guarantee: its letter (see docs/contributing/verification.md).
+        text: what happened, for a person.
+    """
+
+    def __init__(self, guarantee: str, text: str) -> None:
+        super().__init__(f"{guarantee}: {text}")
+        self.guarantee, self.text = guarantee, text
+
+
+class World(ABC):
+    """The part of a cluster that stores and checks need; `Network` adds the processes."""
+
+    now_ms = jumped_ms = 0
+    # Changes whenever the whole deployment is started
+    run = "run-1"
+    # Whether random faults may happen
+    faulty = False
+    # Whether crash points are counted, and processes may crash there
+    watched = False
+    # Whether power fails with a crash, so that unsynced data is lost
+    power_fails = False
+    # Of the process that opened the log's store last
+    log_epoch = 0
+
+    def __init__(
+        self, app: App, options: Options, rng: SeededRandom, decisions: Mapping[str, Decided]
+    ) -> None:
+        self.app, self.options, self.rng = app, options, rng
+        self.sagas: Mapping[tuple[str, int], Saga] = {
+            (saga.name, saga.version): saga for saga in app.sagas
+        }
+        self.decisions = dict(decisions)
+        # By key, how many submits callers have made
+        self.submits: Counter[str] = Counter()
+        self.answers: list[Answer] = []
+        # By service and partition, the epoch and shard that got the last reply
+        self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
+        # Steps that any shard has ever parked, durably or not
+        self.parked: set[tuple[str, str]] = set()
+        # Services that have replied to a command
+        self.worked: set[str] = set()
+        self.trace: list[tuple[int, str, str]] = []
+        self.outside = Outside()
+        self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
+
+    @abstractmethod
+    def served_log(self) -> LogContents | None:
+        """Return the log as its current process sees it; None while none serves."""
+
+    @abstractmethod
+    def point(self, when: str, what: str) -> None:
+        """Pass a point where the running process may crash."""
+
+    def decided(self, transaction: str, decided: Decided) -> None:
+        """Record a durable decision; a transaction never has another one."""
+        known = self.decisions.setdefault(transaction, decided)
+        if known.decision is not decided.decision:
+            self.violation(
+                "D",
+                f"{transaction} was decided {known.decision.name}, then {decided.decision.name}",
+            )
+
+    def record_answer(self, answer: Answer) -> None:
+        """Record the answer to a caller."""
+        outcome = answer.outcome
+        self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
+        self.coverage.caller_answered(answer)
+        self.answers.append(answer)
+
+    def violation(self, guarantee: str, text: str) -> None:
+        """End the run: a guarantee was broken.
+
+        Raises:
+            ViolationError: always.
+        """
+        self.note("VIOLATION", f"{guarantee}: {text}")
+        raise ViolationError(guarantee, text)
+
+    def note(self, what: str, who: str) -> None:
+        """Add a line to the trace."""
+        self.trace.append((self.now_ms, what, who))
