@@ -1,5 +1,304 @@
-"""Run `python -m benchmarks`."""
+"""The command line `python -m benchmarks NAME`."""
 
-from benchmarks.cli import main
+from __future__ import annotations
 
-main()
+import json
+import signal
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from enum import StrEnum
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.console import Console, Group, RenderableType
+from rich.table import Table
+
+from benchmarks.comparisons import BenchmarkOptions, Comparison, Preparation
+from benchmarks.paired_runs import (
+    FailedRunError,
+    Ratio,
+    Rounds,
+    all_ok,
+    alternate,
+    execute,
+    median_of,
+    ratio,
+)
+from benchmarks.run_plan import CONCURRENCY, ORDERS, Plan, System
+from raytx.orchestrator.errors import RaytxError
+
+
+class Name(StrEnum):
+    """The benchmarks."""
+
+    SYSTEMS = "systems"
+    FLOOR = "floor"
+    HISTORY = "history"
+    SHARDS = "shards"
+    LATENCY = "latency"
+    MEMORY = "memory"
+    RECOVERY = "recovery"
+
+
+ABOUT = {
+    Name.SYSTEMS: "raytx against plain Ray actors without durability, and DBOS where installed",
+    Name.FLOOR: "raytx against one plain process that makes the same records durable",
+    Name.HISTORY: "with --transactions stored already, against an empty data directory",
+    Name.SHARDS: "1, 2 and 4 orchestrators, or the numbers given by --count",
+    Name.LATENCY: "one order at a time, 16 in flight, and an open loop at half the capacity",
+    Name.MEMORY: "resident memory of every actor after N orders and after 10 N",
+    Name.RECOVERY: "a shard is killed with all orders open: time until each has its outcome",
+}
+HELP = (
+    "Benchmarks of raytx. The sides run alternately (A B B A ...), each run in its own processes "
+    "on its own data directory, with fsync, and is audited; the result has medians and ratios. "
+    "Nothing else should use the machine meanwhile.\n\n"
+    + "\n\n".join(f"{name}: {text}" for name, text in ABOUT.items())
+)
+DETAILED = frozenset({Name.MEMORY, Name.RECOVERY, Name.HISTORY})
+CONCURRENCY_TO_KILL = 10_000
+ROUNDS = 3
+STDERR = Console(stderr=True)
+
+# Options of single benchmarks
+Only = Annotated[list[System] | None, typer.Option(help="systems: compare raytx only with these.")]
+OtherOrders = Annotated[int, typer.Option(min=1, help="systems: orders for the slower ones.")]
+Transactions = Annotated[
+    list[int] | None, typer.Option(min=1, help="history: transactions stored before; repeatable.")
+]
+Retention = Annotated[
+    int, typer.Option(min=1, help="history: age of the oldest transaction, and the retention.")
+]
+Counts = Annotated[
+    list[int] | None,
+    typer.Option(min=1, max=64, help="shards: number of orchestrators; repeatable."),
+]
+Rate = Annotated[
+    float,
+    typer.Option(min=0, help="latency: half of the capacity, in orders/s; 0: measure it first."),
+]
+
+cli = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False)
+
+
+@cli.command(help=HELP)
+def run(  # noqa: PLR0917 - typer reads the options from the parameters
+    name: Annotated[
+        Name, typer.Argument(help="Name of the benchmark.", show_choices=False, metavar="NAME")
+    ],
+    orders: Annotated[
+        int | None, typer.Option(min=1, help=f"Measured orders per run; default: {ORDERS:,}.")
+    ] = None,
+    concurrency: Annotated[
+        int, typer.Option(min=1, help="Orders in flight; floor: orders per group commit.")
+    ] = CONCURRENCY,
+    warm_up: Annotated[
+        int | None, typer.Option(min=0, help="Orders before the measured ones; default: a tenth.")
+    ] = None,
+    rounds: Annotated[int, typer.Option(min=1, help="Runs per side.")] = ROUNDS,
+    lines: Annotated[
+        str,
+        typer.Option(metavar="MIN-MAX", help="Lines per order; '': as measured at a real shop."),
+    ] = "1-3",
+    seed: Annotated[int, typer.Option(help="Seed of the orders.")] = 1,
+    setting: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="NAME=VALUE", help="Setting of the deployments; repeatable."),
+    ] = None,
+    scratch: Annotated[
+        str,
+        typer.Option(
+            "--dir", metavar="DIR", help="Directory for temporary data: a real disk, no tmpfs."
+        ),
+    ] = "",
+    only: Only = None,
+    other_orders: OtherOrders = 3_000,
+    transactions: Transactions = None,
+    retention_s: Retention = 604_800,
+    count: Counts = None,
+    rate: Rate = 0.0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,  # noqa: FBT002
+) -> None:
+    """See `HELP`."""
+    orders = orders or (CONCURRENCY_TO_KILL if name is Name.RECOVERY else ORDERS)
+    plan = Plan(
+        orders=orders,
+        concurrency=concurrency,
+        warm_up=orders // 10 if warm_up is None else warm_up,
+        lines=lines,
+        seed=seed,
+        settings=setting or [],
+        scratch=scratch,
+    )
+    asked = BenchmarkOptions(
+        only=tuple(only or ()),
+        other_orders=other_orders,
+        transactions=tuple(transactions or (1_000_000,)),
+        retention_s=retention_s,
+        counts=tuple(count or (1, 2, 4)),
+        rate_per_s=rate,
+    )
+    ok = _compare(name, plan, asked, rounds, as_json=as_json)
+    raise typer.Exit(0 if ok else 1)
+
+
+def _compare(
+    name: Name, plan: Plan, asked: BenchmarkOptions, rounds: int, *, as_json: bool
+) -> bool:
+    try:
+        with ExitStack() as undo:
+            comparison = Preparation(plan, asked, progress=_progress, undo=undo).comparison(
+                name.value
+            )
+            found = alternate(comparison.sides, rounds, execute, _progress)
+    except (FailedRunError, RaytxError) as error:
+        STDERR.print(f"error {error}", style="red", markup=False)
+        return False
+    if as_json:
+        typer.echo(json.dumps(to_json(name.value, comparison, found)))
+    else:
+        Console(file=sys.stdout).print(
+            render(name.value, comparison, found, detailed=name in DETAILED)
+        )
+    return all_ok(found)
+
+
+def _progress(text: str) -> None:
+    """Print to stderr: stdout is for the result."""
+    STDERR.print(f"{time.strftime('%H:%M:%S')} {text}", style="dim", highlight=False, markup=False)
+
+
+def main() -> None:
+    """Run the command line; SIGTERM interrupts like Ctrl-C, so that temporary data is removed."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    cli()
+
+
+BY_ROLE = "cpu_us_per_order"
+_DETAILS = (
+    "bytes_on_disk_per_order.",
+    "bytes_written_per_order.",
+    "commits_per_order.",
+    "rss_mb.",
+    "rss_mb_further.",
+    "rss_growth.",
+    "rss_bytes_per_open.",
+)
+
+
+def render(
+    name: str, comparison: Comparison, rounds: Rounds, *, detailed: bool = False
+) -> RenderableType:
+    """Return tables with medians by side, ratios to the base, and CPU by role."""
+    parts: list[RenderableType] = [_medians(name, comparison, rounds)]
+    if comparison.base:
+        parts.append(_ratios(comparison, rounds))
+    parts.append(_roles(rounds))
+    if detailed:
+        parts.append(_details(rounds))
+    parts += [f"note: {side}: {note}" for side, runs in rounds.items() for note in _notes(runs)]
+    good, bad = (
+        "[bold green]every run is valid[/bold green]",
+        "[bold red]a run is NOT VALID: ignore these results[/bold red]",
+    )
+    return Group(*parts, good if all_ok(rounds) else bad)
+
+
+def to_json(name: str, comparison: Comparison, rounds: Rounds) -> dict[str, Any]:
+    """Return all runs, the medians of every value, and the ratios of the shown ones."""
+    return {
+        "benchmark": name,
+        "ok": all_ok(rounds),
+        "base": comparison.base,
+        "sides": {
+            side: {
+                "plan": msgspec.to_builtins(comparison.sides[side]),
+                "median": {
+                    figure: median_of(runs, figure)
+                    for figure in (*comparison.shown, *runs[0].figures)
+                },
+                "ratio": {
+                    figure: _plain(ratio(rounds, side, comparison.base, figure))
+                    for figure in comparison.shown
+                }
+                if comparison.base
+                else {},
+                "runs": [
+                    msgspec.to_builtins(run) | {"orders_per_s": run.orders_per_s} for run in runs
+                ],
+            }
+            for side, runs in rounds.items()
+        },
+    }
+
+
+def _medians(name: str, comparison: Comparison, rounds: Rounds) -> Table:
+    count = max(len(runs) for runs in rounds.values())
+    table = Table("", *rounds, title=f"{name}: medians of {count} runs", title_justify="left")
+    for figure in comparison.shown:
+        values = [median_of(runs, figure) for runs in rounds.values()]
+        if any(value is not None for value in values):
+            table.add_row(figure, *(_number(value) for value in values))
+    return table
+
+
+def _ratios(comparison: Comparison, rounds: Rounds) -> Table:
+    others = [side for side in rounds if side != comparison.base]
+    title = f"divided by {comparison.base!r}: median (least to most) of the rounds"
+    table = Table("", *others, title=title, title_justify="left")
+    for figure in comparison.shown:
+        found = [ratio(rounds, side, comparison.base, figure) for side in others]
+        if any(one is not None for one in found):
+            table.add_row(figure, *(_ratio(one) for one in found))
+    return table
+
+
+def _roles(rounds: Rounds) -> Table:
+    roles = dict.fromkeys(
+        role for runs in rounds.values() for run in runs for role in run.cpu_us_per_order
+    )
+    table = Table("CPU µs/order", *rounds, title_justify="left")
+    for role in roles:
+        table.add_row(
+            role, *(_number(median_of(runs, f"{BY_ROLE}.{role}")) for runs in rounds.values())
+        )
+    return table
+
+
+def _details(rounds: Rounds) -> Table:
+    names = dict.fromkeys(
+        figure
+        for runs in rounds.values()
+        for run in runs
+        for figure in sorted(run.figures)
+        if figure.startswith(_DETAILS)
+    )
+    table = Table("by actor or database", *rounds, title_justify="left")
+    for figure in names:
+        table.add_row(figure, *(_number(median_of(runs, figure)) for runs in rounds.values()))
+    return table
+
+
+def _notes(runs: Any) -> list[str]:
+    return list(dict.fromkeys(note for run in runs for note in run.notes))
+
+
+def _plain(found: Ratio | None) -> Mapping[str, float] | None:
+    return None if found is None else found._asdict()
+
+
+def _ratio(found: Ratio | None) -> str:
+    return "" if found is None else f"{found.median:,.3g} ({found.least:,.3g} to {found.most:,.3g})"
+
+
+def _number(value: float | None) -> str:
+    if value is None:
+        return ""
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:,.3g}"  # noqa: PLR2004 - three digits are enough
+
+
+if __name__ == "__main__":
+    main()

@@ -6,6 +6,7 @@ and the ratio is that of each round's neighbouring runs, from which the drift di
 
 from __future__ import annotations
 
+import importlib
 import signal
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from benchmarks.run_plan import Measured, Plan
+from benchmarks.run_plan import ON_DBOS, Measured, Plan, System
 
 # Limit of one run
 TIMEOUT_S = 4 * 3_600.0
@@ -26,6 +27,11 @@ _TAIL_LINES = 12
 
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
+_RUNNERS = {
+    System.RAYTX: "benchmarks.systems.raytx",
+    System.PLAIN_RAY: "benchmarks.systems.plain_ray",
+    System.FLOOR: "benchmarks.systems.floor",
+} | dict.fromkeys(ON_DBOS, "benchmarks.systems.dbos_workflow")
 
 
 class FailedRunError(Exception):
@@ -116,7 +122,7 @@ def execute(plan: Plan) -> Measured:
         )
         asked.write_bytes(msgspec.json.encode(plan))
         with output.open("w") as file:
-            code = _run([sys.executable, "-m", "benchmarks.run", str(asked), str(result)], file)
+            code = _run([sys.executable, "-m", __spec__.name, str(asked), str(result)], file)
         if code or not result.exists():
             tail = "\n".join(output.read_text(errors="replace").splitlines()[-_TAIL_LINES:])
             raise FailedRunError(f"{plan.system} ended with exit code {code}:\n{tail}")
@@ -138,3 +144,21 @@ def _run(command: list[str], output: TextIO) -> int:
         process.send_signal(signal.SIGINT)
         process.wait(CLEAN_UP_S)
         raise
+
+
+def run(plan: Plan) -> Measured:
+    """Run one plan in this process."""
+    module = _RUNNERS[plan.system]
+    # Imported here, since each system needs others: Ray would slow the floor down
+    measured: Measured = importlib.import_module(module).run(plan)
+    return measured
+
+
+def main() -> None:
+    """Read the plan, run it, and write the result."""
+    plan = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Plan)
+    Path(sys.argv[2]).write_bytes(msgspec.json.encode(run(plan)))
+
+
+if __name__ == "__main__":
+    main()

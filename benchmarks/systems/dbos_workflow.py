@@ -17,8 +17,8 @@ from typing import Any
 
 from dbos import DBOS, DBOSConfig, SetWorkflowID
 
-from benchmarks import orders, validity
-from benchmarks.process_stats import ProcessMeter
+from benchmarks import inspection, orders
+from benchmarks.inspection import ProcessMeter
 from benchmarks.run_plan import ON_POSTGRES, Measured, Plan, System
 from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock, ThreadedPort
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
@@ -210,8 +210,8 @@ def _measure(
         latency_ms=orders.latency_ms(tally),
         cpu_us_per_order=cost,
     )
-    validity.check_balances(measured, adds_up=shop.adds_up(committed))
-    validity.check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    inspection.check_balances(measured, adds_up=shop.adds_up(committed))
+    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured
 
 

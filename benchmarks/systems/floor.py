@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from benchmarks import orders
-from benchmarks.process_stats import size_of
+from benchmarks.inspection import size_of
 from benchmarks.run_plan import Measured, Plan, data_directory
 from benchmarks.stores import BaselineStores
 from raytx.actors.runtime.ledger import Key, Row, RowState

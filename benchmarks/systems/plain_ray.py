@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 import ray
 
-from benchmarks import orders, validity
-from benchmarks.process_stats import RAY, ProcessMeter, daemons
+from benchmarks import inspection, orders
+from benchmarks.inspection import RAY, ProcessMeter, daemons
 from benchmarks.run_plan import Measured, Plan
 from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
@@ -114,8 +114,8 @@ def _measure(plan: Plan) -> Measured:
         cpu_us_per_order=cost,
         figures={"ray_cpu_us_per_order": ray_cost},
     )
-    validity.check_balances(measured, adds_up=all(adds_up))
-    validity.check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    inspection.check_balances(measured, adds_up=all(adds_up))
+    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured
 
 

@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks import orders, validity
+from benchmarks import inspection, orders
+from benchmarks.inspection import MB, RAY, ProcessMeter, Snapshot, daemons, figures, look, memory
 from benchmarks.orders import WEEK_MS
-from benchmarks.process_stats import MB, RAY, ProcessMeter, Snapshot, daemons, figures, look, memory
 from benchmarks.run_plan import Measured, Plan, data_directory
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
@@ -59,10 +59,10 @@ def run(plan: Plan) -> Measured:
             measured = run_of.measure()
             app = client.deployment.app
         measured.figures |= {"start_s": start_s, "log_open_s": _log_open_s(data)}
-        validity.check_stored(measured, data, app, began_ms=began_ms, committed=run_of.committed)
-        validity.check_outcomes(measured, run_of.asked)
-        validity.check_all_ended(measured, END_WAIT_S_MAX, all_ended=run_of.all_ended)
-        validity.check_transport(measured, data, began_ms)
+        inspection.check_stored(measured, data, app, began_ms=began_ms, committed=run_of.committed)
+        inspection.check_outcomes(measured, run_of.asked)
+        inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=run_of.all_ended)
+        inspection.check_transport(measured, data, began_ms)
         return measured
 
 
@@ -186,11 +186,11 @@ def run_kill(plan: Plan) -> Measured:
             kill = _Kill(client, plan, workload, data)
             measured = kill.measure()
             app = client.deployment.app
-        validity.check_stored(
+        inspection.check_stored(
             measured, data, app, began_ms=began_ms, committed=warm + measured.committed
         )
-        validity.check_outcomes(measured, plan.orders)
-        validity.check_all_ended(measured, END_WAIT_S_MAX, all_ended=kill.all_ended)
+        inspection.check_outcomes(measured, plan.orders)
+        inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=kill.all_ended)
         return measured
 
 

@@ -9,8 +9,12 @@ import ray
 from ray.exceptions import RayError
 
 from raytx.orchestrator.core.settings import make_settings
-from raytx.orchestrator.deploy.supervisor.deployment import node_problems, run_on_nodes
-from raytx.orchestrator.deploy.supervisor.node_checks import describe_problems, nodes_with
+from raytx.orchestrator.deploy.supervisor.deployment import (
+    describe_problems,
+    node_problems,
+    nodes_with,
+    run_on_nodes,
+)
 from raytx.orchestrator.deploy.supervisor.ray_head import exposure_warnings, join, leave
 from raytx.orchestrator.doctor import Finding, Health
 from raytx.orchestrator.errors import RaytxError

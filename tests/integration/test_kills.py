@@ -13,8 +13,12 @@ import pytest
 
 from integration.shop import POOR, Shop, order
 from raytx.orchestrator import Settings
-from raytx.orchestrator.deploy.supervisor.ray_head import wait_for_warm_workers, worker_parents
-from raytx.orchestrator.deploy.supervisor.warm_workers import WARM_WORKERS, unassigned_workers
+from raytx.orchestrator.deploy.supervisor.ray_head import (
+    WARM_WORKERS,
+    unassigned_workers,
+    wait_for_warm_workers,
+    worker_parents,
+)
 
 pytestmark = pytest.mark.slow
 

@@ -27,7 +27,7 @@ from raytx.loadgen.cli import cli
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.deploy.supervisor.warm_workers import PERIOD_S, WARM_WORKERS
+from raytx.orchestrator.deploy.supervisor.ray_head import PERIOD_S, WARM_WORKERS
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.telemetry.prometheus import TARGETS

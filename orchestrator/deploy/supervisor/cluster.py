@@ -38,15 +38,16 @@ from raytx.orchestrator.deploy.record import actor_names
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
     Supervision,
+    check_own_address,
     checked_app,
     new_record,
     node_of,
     node_problems,
+    nodes_with,
     on_head,
     open_gateway,
     statuses_of,
 )
-from raytx.orchestrator.deploy.supervisor.node_checks import check_own_address, nodes_with
 from raytx.orchestrator.deploy.supervisor.ray_head import (
     Head,
     cluster_id,

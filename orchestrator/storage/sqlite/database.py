@@ -25,19 +25,17 @@ from raytx.orchestrator.storage.owner_lock import HeldError
 from raytx.orchestrator.storage.sqlite.checkpoint import WAL_PAGES_FULL, WriteAheadLog
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.sqlite.disk_failure import (
+    RESERVED_BYTES,
     CopyError,
+    ReservedSpace,
     complete_copy_path,
     has_failed,
+    is_full,
     is_io_error,
     lacks_index,
+    name_cause,
     note_failure,
     replace_failed,
-)
-from raytx.orchestrator.storage.sqlite.disk_full import (
-    RESERVED_BYTES,
-    ReservedSpace,
-    is_full,
-    name_cause,
 )
 from raytx.orchestrator.storage.sqlite.file_system import is_same_machine, this_machine
 from raytx.orchestrator.storage.sqlite.high_water_mark import (

@@ -11,8 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.sqlite.disk_failure import is_io_error
-from raytx.orchestrator.storage.sqlite.disk_full import is_full
+from raytx.orchestrator.storage.sqlite.disk_failure import is_full, is_io_error
 
 if TYPE_CHECKING:
     import sqlite3

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, unusable
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.disk_full import name_cause
+from raytx.orchestrator.storage.sqlite.disk_failure import name_cause
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path
 from raytx.orchestrator.storage.sqlite.tables import store_error
 

@@ -24,8 +24,12 @@ from raytx.orchestrator.storage.log_rows import (
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables, SqlServiceTables
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
-from raytx.orchestrator.storage.sqlite.disk_failure import lacks_index
-from raytx.orchestrator.storage.sqlite.disk_full import RESERVED_BYTES, is_full, name_cause
+from raytx.orchestrator.storage.sqlite.disk_failure import (
+    RESERVED_BYTES,
+    is_full,
+    lacks_index,
+    name_cause,
+)
 from raytx.orchestrator.storage.sqlite.migrations import Migration
 from raytx.orchestrator.storage.sqlite.schema import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.storage.tables import (

@@ -13,13 +13,13 @@ import msgspec
 import pytest
 
 from benchmarks import orders
-from benchmarks.run import run
+from benchmarks.inspection import check_stored
+from benchmarks.paired_runs import run
 from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.stores import BaselineStores
 from benchmarks.systems import floor as history_module
 from benchmarks.systems.floor import OrderWriter, write_history
 from benchmarks.systems.rivals import Money, Outbox, Parcels, Stock
-from benchmarks.validity import check_stored
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import Row
 from raytx.actors.runtime.store import Retention, Store, row_of, value_crc

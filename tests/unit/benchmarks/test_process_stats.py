@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from benchmarks import orders, validity
+from benchmarks import inspection, orders
+from benchmarks.inspection import Snapshot, figures, look, size_of
 from benchmarks.paired_runs import FailedRunError, execute
-from benchmarks.process_stats import Snapshot, figures, look, size_of
 from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.stores import BaselineStores
 from benchmarks.systems.raytx import last_prepared, served_again
@@ -142,7 +142,7 @@ def test_what_is_called_direct_must_not_have_gone_through_ray(
     (tmp_path / "logs" / "client-7.jsonl").write_text(json.dumps(line) + "\n")
     measured = one()
     # 00:00:03: what was before is another run's
-    validity.check_transport(measured, tmp_path, 1_767_225_603_000)
+    inspection.check_transport(measured, tmp_path, 1_767_225_603_000)
     assert measured.ok is ok
     assert bool(measured.notes) is not ok
 
@@ -154,7 +154,7 @@ def test_a_run_counts_only_if_all_that_was_asked_for_has_committed(
     asked: int, committed: int, *, ok: bool
 ) -> None:
     measured = one(orders=10, committed=committed)
-    validity.check_outcomes(measured, asked)
+    inspection.check_outcomes(measured, asked)
     assert measured.ok is ok
     assert bool(measured.notes) is not ok
 
@@ -188,7 +188,7 @@ def test_an_open_loop_counts_only_if_all_that_arrived_has_committed() -> None:
         == tally.orders.outcomes.total()
     )
     measured = one(orders=count, committed=committed)
-    validity.check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     assert not measured.ok
     assert "have an outcome" in measured.notes[0]
 
@@ -207,16 +207,16 @@ def test_an_open_loop_tells_how_late_it_was_itself() -> None:
 @pytest.mark.parametrize("adds_up", [True, False])
 def test_the_others_books_must_add_up(*, adds_up: bool) -> None:
     measured = one()
-    validity.check_balances(measured, adds_up=adds_up)
+    inspection.check_balances(measured, adds_up=adds_up)
     assert measured.ok is adds_up
     assert bool(measured.notes) is not adds_up
 
 
 def test_a_run_that_never_came_to_rest_does_not_count() -> None:
     measured = one()
-    validity.check_all_ended(measured, 60, all_ended=True)
+    inspection.check_all_ended(measured, 60, all_ended=True)
     assert measured.ok
-    validity.check_all_ended(measured, 60, all_ended=False)
+    inspection.check_all_ended(measured, 60, all_ended=False)
     assert not measured.ok
 
 

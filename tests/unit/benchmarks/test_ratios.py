@@ -10,7 +10,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from benchmarks import comparisons
-from benchmarks.cli import ABOUT, cli, render, to_json
+from benchmarks.__main__ import ABOUT, cli, render, to_json
 from benchmarks.comparisons import BenchmarkOptions, Preparation, installed, missing
 from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
 from benchmarks.run_plan import Measured, Plan, System

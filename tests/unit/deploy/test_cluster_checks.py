@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.deploy.supervisor.node_checks import check_own_address, problem_of_this_node
+from raytx.orchestrator.deploy.supervisor.deployment import check_own_address, problem_of_this_node
 from raytx.orchestrator.doctor import Health
 from raytx.orchestrator.doctor.cluster import (
     HEALTH_CHECKS,

@@ -20,7 +20,7 @@ import psutil
 import pytest
 from ray._common import utils as shared
 
-from raytx.orchestrator.deploy.supervisor import ray_worker, warm_workers
+from raytx.orchestrator.deploy.supervisor import ray_head, ray_worker
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 
 FOREIGN = {
@@ -114,18 +114,18 @@ def parent_of(monkeypatch):
 )
 def test_warm_workers_are_counted_on_every_kernel(parent_of, title: str, is_warm: bool) -> None:
     parent, child = parent_of(title)
-    assert warm_workers.unassigned_workers([parent.pid]) == ([child] if is_warm else [])
+    assert ray_head.unassigned_workers([parent.pid]) == ([child] if is_warm else [])
 
 
 def test_those_of_all_parents_are_counted_and_none_of_another_head(parent_of) -> None:
     (raylet, first), (fork_server, second), _ = (parent_of("ray::IDLE") for _ in range(3))
-    assert warm_workers.unassigned_workers([raylet.pid, fork_server.pid]) == [first, second]
+    assert ray_head.unassigned_workers([raylet.pid, fork_server.pid]) == [first, second]
 
 
 def test_a_parent_that_has_ended_hides_none_of_the_others(parent_of) -> None:
     (ended, _), (parent, child) = parent_of("ray::IDLE"), parent_of("ray::IDLE")
     ended.communicate()
-    assert warm_workers.unassigned_workers([ended.pid, parent.pid]) == [child]
+    assert ray_head.unassigned_workers([ended.pid, parent.pid]) == [child]
 
 
 def test_a_worker_that_ends_while_they_are_counted_is_left_out(parent_of, monkeypatch) -> None:
@@ -139,7 +139,7 @@ def test_a_worker_that_ends_while_they_are_counted_is_left_out(parent_of, monkey
         return found
 
     monkeypatch.setattr(psutil.Process, "children", list_and_end)
-    assert warm_workers.unassigned_workers([ending.pid, parent.pid]) == [child]
+    assert ray_head.unassigned_workers([ending.pid, parent.pid]) == [child]
 
 
 class Refusing(grpc.GenericRpcHandler):
@@ -250,10 +250,10 @@ def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
 
 
 def test_spare_workers_are_looked_for_again_after_a_lack_of_files(monkeypatch):
-    keeper = object.__new__(warm_workers.WarmWorkers)
+    keeper = object.__new__(ray_head.WarmWorkers)
     keeper._parents, keeper._channel = [], Mock()
     keeper._closed = Mock(wait=Mock(side_effect=[False, False, True]))
     look = Mock(side_effect=OSError(24, "Too many open files"))
-    monkeypatch.setattr(warm_workers, "unassigned_workers", look)
+    monkeypatch.setattr(ray_head, "unassigned_workers", look)
     keeper._run(b"")
     assert look.call_count == 2

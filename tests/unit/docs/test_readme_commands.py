@@ -10,7 +10,7 @@ import pytest
 import typer
 from pydantic import BaseModel
 
-from benchmarks.cli import cli as benchmarks
+from benchmarks.__main__ import cli as benchmarks
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.core.settings import FaultSettings, Settings
 from raytx.orchestrator.telemetry.event_names import EVENTS

@@ -15,8 +15,7 @@ from raytx.orchestrator.core.records import Ended
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.disk_failure import has_failed
-from raytx.orchestrator.storage.sqlite.disk_full import REFILL_EVERY_MS, is_full
+from raytx.orchestrator.storage.sqlite.disk_failure import REFILL_EVERY_MS, has_failed, is_full
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from unit.storage.disk_bench import LOG, TEMPLATE, Shard, open_log
 from unit.transaction_log.log_bench import COMMIT, NOW, begun, decided, statuses

@@ -33,7 +33,7 @@ from raytx.orchestrator.storage.log_rows import (
 from raytx.orchestrator.storage.owner_lock import HeldError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.storage.sqlite.disk import DataFile, RealFiles
-from raytx.orchestrator.storage.sqlite.disk_full import ReservedSpace
+from raytx.orchestrator.storage.sqlite.disk_failure import ReservedSpace
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path, read_mark
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log

@@ -13,7 +13,7 @@ from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.core.records import CancelledKey, Ended
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.storage.sqlite.disk_full import REFILL_EVERY_MS, is_full
+from raytx.orchestrator.storage.sqlite.disk_failure import REFILL_EVERY_MS, is_full
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError
 from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from unit.actors.test_service import Vault
