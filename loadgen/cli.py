@@ -132,10 +132,11 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
     parse_lines(lines)
     with report_errors(as_json=as_json), quiet_stdout():
         # Ray takes a second to import: only where it is needed, so that --help stays fast
-        from raytx.loadgen.chaos.command import choose  # noqa: PLC0415
+        from raytx.loadgen.chaos.campaign import ChaosOptions, run_campaign  # noqa: PLC0415
+        from raytx.loadgen.chaos.faults import choose_fault  # noqa: PLC0415
 
-        run = choose(
-            app or DEFAULT_APP,
+        options = ChaosOptions(
+            app=app or DEFAULT_APP,
             seed=seed,
             data=data,
             shards=shards,
@@ -152,7 +153,7 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
             zombies=zombies,
             partitions=partitions,
         )
-        report = run(Console(emoji=False, stderr=True))
+        report = run_campaign(choose_fault(options), Console(emoji=False, stderr=True))
     if as_json:
         typer.echo(json.dumps(report.to_json()))
     else:

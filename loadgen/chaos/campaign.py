@@ -1,110 +1,46 @@
-"""What all chaos runs share: a deployment, a load that survives its driver, and the checks."""
+"""The runner of `raytx chaos`: deploy, place orders, inject faults, heal them, check everything."""
 
 from __future__ import annotations
 
 import json
 import os
+import random
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
+from typing import Self
 
 import psutil
+from rich.console import Console
 
 from raytx.actors.service import Service
-from raytx.loadgen.chaos.disk_faults import small_disk
 from raytx.loadgen.chaos.find_processes import Targets
-from raytx.loadgen.chaos.inject import InjectedFault
+from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadOptions, LoadProcess
-from raytx.loadgen.chaos.report import TERMINAL_S_MAX, CampaignResult
+from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
+from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView
 from raytx.loadgen.checker.check import check
-from raytx.loadgen.checker.thresholds import Limits
+from raytx.loadgen.checker.thresholds import HEALED, MEASURED, RECOVERED, Limits
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.core.settings import Settings, Transport
+from raytx.orchestrator.core.settings import Settings, Transport, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 
-# Time for one round
+# Approximate duration of a round in which a node or a database fails
 ROUND_S = 30.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CampaignOptions(ABC):
-    """Options that all chaos runs have.
-
-    Attributes:
-        app: import path of the app.
-        seed: of the faults, the orders and simulated failures.
-        data: data directory, which is kept with the histories next to it; None: a temporary one.
-        disk_mb: size of a tmpfs for the data directory, instead of `data`; needed for full disks.
-        shards: number of orchestrators.
-        concurrency: orders in flight.
-        lines: lines per order.
-        transport: how the deployment's processes call each other.
-    """
-
-    app: str
-    seed: int = 1
-    data: Path | None = None
-    disk_mb: int | None = None
-    shards: int = 2
-    concurrency: int = 128
-    lines: str | None = "1-3"
-    transport: Transport = Transport.DIRECT
-
-    @property
-    @abstractmethod
-    def seconds(self) -> float:
-        """For about how long orders are placed."""
-
-    @abstractmethod
-    def flags(self) -> dict[str, object]:
-        """Return the flags of this kind of run, with their values; None leaves one out."""
-
-    def replay(self) -> str:
-        """Return the command that repeats the run in a temporary directory."""
-        flags = self.flags() | {
-            "--seed": self.seed,
-            "--app": self.app,
-            "--shards": self.shards,
-            "--concurrency": self.concurrency,
-            "--lines": self.lines or None,
-            "--disk-mb": self.disk_mb,
-            "--transport": None if self.transport is Transport.DIRECT else self.transport,
-        }
-        words = ["raytx", "chaos"]
-        for flag, value in flags.items():
-            if value is not None:
-                words += [flag, str(value)]
-        return shlex.join(words)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundOptions(CampaignOptions):
-    """Options of a run that injects one fault in each of its `rounds`."""
-
-    rounds: int
-
-    @property
-    def seconds(self) -> float:
-        """For about how long orders are placed."""
-        return self.rounds * ROUND_S
-
-
-# More than can be placed, so that the feed does not end
+# More than can be placed, so that the orders do not run out
 ORDERS_PER_S = 3_000
 DRAIN_S_MAX = 60.0
 END_WAIT_S_MAX = 120.0
@@ -112,23 +48,125 @@ POLL_S = 0.02
 # Limit of each process of the deployment
 RSS_MB_MAX = 1_024
 # Few simulated failures of the services, so that the injected faults dominate
-FAULTS: Mapping[str, Mapping[str, float]] = {
+SIMULATED: Mapping[str, Mapping[str, float]] = {
     "payment": {"decline": 0.02, "lose_reply": 0.002},
     "inventory": {"transient": 0.002},
     "shipping": {"lose_reply": 0.002, "transient": 0.002},
 }
 
 
-class CliDeployment:
-    """A deployment that `raytx up` starts, as often as needed.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChaosOptions:
+    """The flags of `raytx chaos`. A `data` directory is kept, with the histories next to it."""
 
-    Args:
-        data: data directory.
-        app: import path of the app.
-        settings: its settings.
-        address: address of a Ray cluster to join; None: it starts its own head.
-        environment: of the commands and all their child processes; None: this process's.
-        command: prefix of the commands, such as `ip netns exec NAME`.
+    minutes: float = 1.0
+    nodes: int | None = None
+    zombies: int | None = None
+    partitions: int | None = None
+    failovers: int | None = None
+    lag_ms: int = 0
+    rpc_percent: int = 0
+    faults: str | None = None
+    seed: int = 1
+    app: str
+    shards: int = 2
+    concurrency: int = 128
+    lines: str | None = "1-3"
+    disk_mb: int | None = None
+    transport: Transport = Transport.DIRECT
+    data: Path | None = None
+
+    def replay(self) -> str:
+        """Return the command that repeats the run in a temporary directory."""
+        flags = {field.name: getattr(self, field.name) or None for field in fields(self)}
+        is_timed = not (self.zombies or self.partitions or self.failovers)
+        flags["minutes"] = f"{self.minutes:g}" if is_timed else None
+        flags["transport"] = None if self.transport is Transport.DIRECT else self.transport
+        flags["seed"], flags["data"] = self.seed, None
+        words = ["raytx", "chaos"]
+        for name, value in flags.items():
+            if value is not None:
+                words += [f"--{name.replace('_', '-')}", str(value)]
+        return shlex.join(words)
+
+    def settings(self, **more: object) -> Settings:
+        services = load_app(self.app).by_service
+        simulated = {
+            name: {"seed": self.seed, **values}
+            for name, values in SIMULATED.items()
+            if name in services
+        }
+        return make_settings(shards=self.shards, transport=self.transport, faults=simulated, **more)
+
+
+class Fault(ABC):
+    """One kind of chaos run, which injects a fault in each of its rounds."""
+
+    # Set by the runner before the first round
+    campaign: Campaign
+
+    def __init__(self, options: ChaosOptions, rounds: int) -> None:
+        self.options, self.rounds, self.seconds = options, rounds, rounds * ROUND_S
+        self.draw = random.Random(options.seed)
+        # The outcomes without which the run proves nothing
+        self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
+
+    @abstractmethod
+    def describe(self) -> str:
+        """Return a summary of the faults, which is printed before the run starts."""
+
+    @abstractmethod
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        """Start the servers and a deployment on them; `stack` stops them after the run."""
+
+    @abstractmethod
+    def inject(self, number: int) -> None:
+        """Run one round, counted from 1, and wait until callers are served again."""
+
+    def is_over(self) -> bool:
+        """Return whether the remaining rounds are skipped."""
+        return False
+
+    def heal(self) -> None:  # noqa: B027 - optional
+        """End any fault that still lasts; also called when a round has raised."""
+
+    def amend(self, history: History) -> None:  # noqa: B027 - optional
+        """Mark the outcomes that the fault may lose, before the history is checked."""
+
+    @abstractmethod
+    def verify(self, report: ChaosReport) -> None:
+        """Add the required faults, counts and failures of this kind of run to the report."""
+
+
+def run_campaign(fault: Fault, console: Console) -> ChaosReport:
+    """Run a campaign, and stop all processes that it started, also on an error or SIGTERM.
+
+    Raises:
+        DefiniteError: E_CONFIG, E_INVALID_INPUT or E_DATA_DIR_IN_USE; no fault was injected.
+        IndefiniteError: E_UNREACHABLE when a node, the deployment or the driver did not start.
+    """
+    options = fault.options
+    announcement = f"seed {options.seed}: {fault.describe()}; repeat with: {options.replay()}"
+    console.print(announcement, highlight=False, soft_wrap=True)
+    with ExitStack() as stack:
+        before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+        stack.callback(signal.signal, signal.SIGTERM, before)
+        data, histories = _directories(options, stack)
+        deployed = fault.deploy(data, stack)
+        campaign = stack.enter_context(closing(Campaign(fault, deployed, histories, console)))
+        fault.campaign = campaign
+        campaign.start()
+        with campaign.view:
+            campaign.inject()
+            campaign.view.say("healed: waiting until every transaction has ended, then checking")
+            return campaign.finish()
+
+
+class CliDeployment:
+    """A deployment that is started with `raytx up`; a `with` block runs it.
+
+    It joins the Ray cluster at `address`, or else starts its own head. `command` is a prefix such
+    as `ip netns exec NAME`. The load driver gets the same prefix and environment.
     """
 
     def __init__(
@@ -139,184 +177,140 @@ class CliDeployment:
         *,
         address: str | None = None,
         environment: Mapping[str, str] | None = None,
-        command: tuple[str, ...] = (),
+        command: Sequence[str] = (),
     ) -> None:
         self.place = place_at(data)
-        self.environment, self._command = environment or os.environ, command
-        values = settings.model_dump(mode="json", exclude_defaults=True)
-        self._options = [
-            "--app",
-            app,
-            "--no-dashboard",
-            *(["--address", address] if address else []),
-        ]
-        self._options += [
-            part
-            for name, value in values.items()
-            for part in ("--set", f"{name}={json.dumps(value)}")
-        ]
+        self.environment, self.command = environment or os.environ, command
+        self._options = ["--app", app, "--no-dashboard"]
+        self._options += ["--address", address] if address else []
+        for name, value in settings.model_dump(mode="json", exclude_defaults=True).items():
+            self._options += ["--set", f"{name}={json.dumps(value)}"]
+
+    def __enter__(self) -> Self:
+        try:
+            self.up()
+        except BaseException:
+            self.down()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.down()
 
     def up(self) -> None:
-        """Start the deployment; return when it serves.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: it does not serve.
-        """
-        ended = self._raytx("up", *self._options)
+        """Start the deployment and wait until it serves, or raise E_UNREACHABLE."""
+        ended = self.raytx("up", *self._options)
         if ended.returncode:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"raytx up: {ended.stderr.strip()[-1_000:]}"
-            )
+            message = f"raytx up: {ended.stderr.strip()[-1_000:]}"
+            raise IndefiniteError(ErrorCode.UNREACHABLE, message)
 
     def down(self) -> None:
-        """Stop the deployment and whatever is left of its processes."""
-        self._raytx("down")
+        self.raytx("down")
 
-    def cancel_parked(self, code: str) -> None:
-        """Act as an operator who aborts the undecided transactions that are parked with a code."""
-        self._raytx("cancel", "--parked", "--code", code, "--yes", "--who", "chaos")
-
-    def _raytx(self, command: str, *options: str) -> subprocess.CompletedProcess[str]:
-        arguments = [
-            *self._command,
-            sys.executable,
-            "-m",
-            "raytx.loadgen.cli",
-            command,
-            "--data",
-            self.place.data,
-            *options,
-        ]
+    def raytx(self, command: str, *options: str) -> subprocess.CompletedProcess[str]:
+        program = [*self.command, sys.executable, "-m", "raytx.loadgen.cli"]
+        arguments = [*program, command, "--data", self.place.data, *options]
         return subprocess.run(  # noqa: S603 - this interpreter, this package
             arguments, env=dict(self.environment), capture_output=True, text=True, check=False
         )
 
 
 class Campaign:
-    """A load on a deployment, with its history.
-
-    Args:
-        options: options of the run.
-        deployed: the deployment; it serves.
-        histories: directory for the histories and the driver's stderr.
-        environment: of the driver's process; None: this process's.
-        command: prefix of the driver's command.
-    """
+    """The load on a serving deployment, its history, and the report that is built from them."""
 
     def __init__(
-        self,
-        options: CampaignOptions,
-        deployed: CliDeployment,
-        histories: Path,
-        *,
-        environment: Mapping[str, str] | None = None,
-        command: tuple[str, ...] = (),
+        self, fault: Fault, deployed: CliDeployment, histories: Path, console: Console
     ) -> None:
-        data = deployed.place.path
-        self.deployed, self.targets = deployed, Targets(data)
-        self.load = LoadProcess(
-            LoadOptions(
-                data=data,
-                histories=histories,
-                run=new_run(),
-                seed=options.seed,
-                orders=round((options.seconds + 60) * ORDERS_PER_S),
-                lines=options.lines,
-                concurrency=options.concurrency,
-                errors=histories / "driver.log",
-                environment=environment or os.environ,
-                command=command,
-            )
+        options, data = fault.options, deployed.place.path
+        load = LoadOptions(
+            data=str(data),
+            histories=str(histories),
+            run=new_run(),
+            seed=options.seed,
+            orders=round((fault.seconds + 60) * ORDERS_PER_S),
+            lines=options.lines,
+            concurrency=options.concurrency,
         )
-        self._histories, self._app = histories, load_app(options.app)
+        self.deployed, self.targets = deployed, Targets(data)
+        self.load = LoadProcess(load, deployed.environment, deployed.command)
+        self.view = ChaosView(console, fault.rounds, self.load)
+        self.began_s = 0.0
+        self._fault, self._histories, self._app = fault, histories, load_app(options.app)
         self._history = HistoryWriter(histories / "chaos.jsonl", "chaos")
         self._rss_mb: dict[str, int] = {}
-        self._began_s = time.monotonic()
-        self._failures: list[str] = []
-        # Never set, only waited for: the log's file gives no notice when it changes
-        self._pause = threading.Event()
+        self._report = ChaosReport(
+            seed=options.seed,
+            replay=options.replay(),
+            planned=fault.rounds,
+            faults=self.view.faults,
+            terminal_s_max=terminal_s_max(self._app),
+        )
 
     def start(self) -> None:
-        """Start the driver, which loads the seed data and places orders."""
         self.load.start()
-        self._began_s = time.monotonic()
+        self.began_s = time.monotonic()
 
     def close(self) -> None:
-        """End the load."""
         self.load.close()
         self._history.close()
 
-    def restart_without_faults(self) -> None:
-        """Restart everything without the environment variables that inject faults."""
-        self.load.kill()
-        self.deployed.down()
-        self.deployed.environment = self.load.environment = os.environ
-        self.deployed.up()
-        self.load.start()
+    def inject(self) -> None:
+        try:
+            while self._report.done < self._fault.rounds and not self._fault.is_over():
+                self._measure()
+                self._fault.inject(self._report.done + 1)
+                self._report.done += 1
+        finally:
+            self._fault.heal()
 
-    def note(self, fault: InjectedFault) -> None:
-        """Record a kill, or a recovery."""
-        if fault.killed:
-            self._history.note("killed" if fault.took_ms is None else "recovered", fault.actor)
+    def record(self, *faults: InjectedFault) -> None:
+        """Record faults when they are injected, and again after their recovery."""
+        for fault in faults:
+            self.view.show(fault)
+            if fault.killed:
+                self._history.note("killed" if fault.took_ms is None else RECOVERED, fault.actor)
 
-    def measure(self) -> None:
-        """Record the memory of every actor, and restart the driver if it has ended."""
-        for actor in self.targets.actors():
-            if (process := self.targets.actor(actor)) is not None:
-                self.measure_memory(actor, process.pid)
-        if self.load.ended:
-            self._failures.append(f"the load driver ended unexpectedly in run {self.load.starts}")
-            self.load.start()
+    def await_recoveries(self, faults: Sequence[InjectedFault]) -> None:
+        await_recoveries(self.load, faults, self.record)
 
     def measure_memory(self, name: str, pid: int) -> None:
-        """Record the memory of a process, if it is the most that was seen under that name."""
         with suppress(psutil.NoSuchProcess):
-            rss = psutil.Process(pid).memory_info().rss >> 20
-            self._rss_mb[name] = max(rss, self._rss_mb.get(name, 0))
+            rss_mb = psutil.Process(pid).memory_info().rss >> 20
+            self._rss_mb[name] = max(rss_mb, self._rss_mb.get(name, 0))
 
-    def finish(
-        self, limits: Limits, amend: Callable[[History], None] = lambda _: None
-    ) -> CampaignResult:
-        """Stop placing orders, wait until no transaction is open, stop everything, and check.
-
-        Call it when all faults are healed.
-
-        Args:
-            limits: how much must have happened; limits of time and memory are added.
-            amend: may change the history before it is checked.
-        """
-        self._history.note("healed")
-        self._history.note(
-            "measured", values={f"rss_mb:{actor}": rss for actor, rss in self._rss_mb.items()}
-        )
-        terminal_s = self._wait_until_ended()
-        result = CampaignResult(
-            terminal_s,
-            time.monotonic() - self._began_s,
-            failures=self._failures,
-            terminal_s_max=terminal_s_max(self._app),
-        )
-        result.checks["online audit"] = audit(self.deployed.place.path, self._app)
+    def finish(self) -> ChaosReport:
+        """Stop placing orders, wait until no transaction is open, stop everything, and check."""
+        report, data = self._report, self.deployed.place.path
+        self._history.note(HEALED)
+        memory = {f"rss_mb:{actor}": rss_mb for actor, rss_mb in self._rss_mb.items()}
+        self._history.note(MEASURED, values=memory)
+        report.terminal_s = self._wait_until_ended()
+        report.placed_s = time.monotonic() - self.began_s
+        report.checks["online audit"] = audit(data, self._app)
         self.close()
         self.deployed.down()
-        offline = audit(self.deployed.place.path, self._app)
-        bounds = Limits(
-            commits_min=limits.commits_min,
-            aborts_min=limits.aborts_min,
-            recoveries_min=limits.recoveries_min,
-            duplicates_min=limits.duplicates_min,
-            settle_ms=round(result.terminal_s_max * 1_000),
-            caps={"rss_mb:*": RSS_MB_MAX},
-        )
+        offline = audit(data, self._app)
+        settle_ms = round(report.terminal_s_max * 1_000)
+        limits = replace(self._fault.limits, settle_ms=settle_ms, caps={"rss_mb:*": RSS_MB_MAX})
         history = read_history(sorted(self._histories.glob("*.jsonl")))
-        amend(history)
-        result.checks["history"] = check(
-            history, self.deployed.place.path, self._app, bounds, offline
-        )
-        result.checks["offline audit"] = offline
-        result.counts["operations"] = len(history.operations)
-        result.counts["rss_mb_max"] = max(self._rss_mb.values(), default=0)
-        return result
+        self._fault.amend(history)
+        report.checks["history"] = check(history, data, self._app, limits, offline)
+        report.checks["offline audit"] = offline
+        report.counts["operations"] = len(history.operations)
+        report.counts["rss_mb_max"] = max(self._rss_mb.values(), default=0)
+        report.outcomes, report.starts = self.load.total(), self.load.starts
+        report.aborted_by_code = self.load.counts.aborted_by_code
+        self._fault.verify(report)
+        return report
+
+    def _measure(self) -> None:
+        """Record the memory of every actor, and restart the driver if it has exited."""
+        for actor, process in self.targets.running().items():
+            self.measure_memory(actor, process.pid)
+        if self.load.ended:
+            failure = f"the load driver exited unexpectedly in run {self.load.starts}"
+            self._report.failures.append(failure)
+            self.load.start()
 
     def _wait_until_ended(self) -> float | None:
         healed_s = time.monotonic()
@@ -326,9 +320,9 @@ class Campaign:
             with closing(LogReader(self.deployed.place.read_log())) as log:
                 if log.open_count() == 0 and (self.load.drained or self.load.ended):
                     took_s = time.monotonic() - healed_s
-            self._pause.wait(POLL_S)
+            time.sleep(POLL_S)
         if not self.load.wait_drained(DRAIN_S_MAX):
-            self._failures.append("the load driver did not get every outcome")
+            self._report.failures.append("the load driver did not get every outcome")
         return took_s
 
 
@@ -347,42 +341,24 @@ def terminal_s_max(app: App) -> float:
     return TERMINAL_S_MAX + max(waits_ms, default=0) / 1_000
 
 
-@contextmanager
-def run_directories(options: CampaignOptions) -> Iterator[tuple[Path, Path]]:
-    """Provide the data directory and the directory for the histories of a run.
+def _directories(options: ChaosOptions, stack: ExitStack) -> tuple[Path, Path]:
+    """Return the data directory and the directory for the histories and the driver's stderr."""
 
-    In the context, SIGTERM interrupts like Ctrl-C.
+    def temporary(prefix: str) -> Path:
+        made = tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True)
+        return Path(stack.enter_context(made))
 
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE; E_CONFIG when no small disk can be made.
-    """
-    with ExitStack() as stack:
-        before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-        stack.callback(signal.signal, signal.SIGTERM, before)
-        histories = stack.enter_context(_temporary("raytx-history-"))
-        if options.disk_mb:
-            data = stack.enter_context(small_disk(options.disk_mb)) / "data"
-        elif options.data is not None:
-            data, histories = (
-                options.data,
-                options.data.absolute().with_name(f"{options.data.name}-history"),
-            )
-            histories.mkdir(exist_ok=True)
-            if place_at(data).running() is not None:
-                raise DefiniteError(
-                    ErrorCode.DATA_DIR_IN_USE,
-                    f"a deployment runs on {data}, and chaos needs one of its own: "
-                    "name another directory",
-                )
-        else:
-            data = stack.enter_context(_temporary("raytx-chaos-")) / "data"
-        yield data, histories
-
-
-@contextmanager
-def _temporary(prefix: str) -> Iterator[Path]:
-    made = Path(tempfile.mkdtemp(prefix=prefix))
-    try:
-        yield made
-    finally:
-        shutil.rmtree(made, ignore_errors=True)
+    if options.disk_mb:
+        disk = stack.enter_context(small_disk(options.disk_mb))
+        return disk / "data", temporary("raytx-history-")
+    if options.data is None:
+        return temporary("raytx-chaos-") / "data", temporary("raytx-history-")
+    if place_at(options.data).running() is not None:
+        raise DefiniteError(
+            ErrorCode.DATA_DIR_IN_USE,
+            f"a deployment runs on {options.data}, and chaos needs one of its own: "
+            "name another directory",
+        )
+    histories = options.data.absolute().with_name(f"{options.data.name}-history")
+    histories.mkdir(exist_ok=True)
+    return options.data, histories

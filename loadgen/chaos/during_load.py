@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-import ray
-from ray.exceptions import RayError
 from rich.console import Console
 from rich.markup import escape
 
-from raytx.loadgen.chaos.disk_faults import strace_is_there
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     ON_ACTORS,
@@ -30,14 +26,12 @@ from raytx.loadgen.chaos.fault_plan import (
     refuse_file_faults,
 )
 from raytx.loadgen.chaos.find_processes import Targets
-from raytx.loadgen.chaos.inject import OUTCOME_S_MAX, FaultInjector, InjectedFault
-from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
+from raytx.loadgen.chaos.inject import FaultInjector, has_strace, ray_kill
+from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, Kill, RecoveryTimer
 from raytx.loadgen.chaos.report import ChaosView, spread
 from raytx.loadgen.clients.arrivals import SECONDS_MAX
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.transport import service_actor
-from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +44,6 @@ class PlanText:
 
     @classmethod
     def parse(cls, text: str) -> PlanText:
-        """Parse the option's text.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT.
-        """
         values: dict[str, Any] = {}
         kinds: dict[str, Callable[[str], Any]] = {
             "seed": int,
@@ -82,7 +71,7 @@ class PlanText:
     def plan(self, actors: list[str], *, has_files: bool = True) -> Plan:
         """Return the plan for these actors, whose databases may be files or not."""
         kinds = parse_kinds(self.faults, ON_ACTORS) or (
-            ON_ACTORS if has_files and strace_is_there() else ON_ACTORS - DISK_KINDS
+            ON_ACTORS if has_files and has_strace() else ON_ACTORS - DISK_KINDS
         )
         if not has_files:
             refuse_file_faults(kinds)
@@ -98,7 +87,6 @@ class ChaosSummary:
     failures: list[str] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data."""
         killed = [fault for fault in self.faults if fault.killed]
         exact = [s.took_ms for s in killed if s.took_ms is not None and s.role in ("log", "shard")]
         return {
@@ -110,7 +98,6 @@ class ChaosSummary:
         }
 
     def render(self) -> str:
-        """Return one line for a terminal, and one for each failure."""
         data = self.to_json()
         kills = ", ".join(
             f"{role} {number}" for role, number in sorted(data["kills_by_role"].items())
@@ -124,11 +111,7 @@ class ChaosSummary:
 
 
 class InProcessLoad:
-    """The load of this process as a `Load`; its `watch` gets the outcomes.
-
-    Args:
-        deployment: the deployment that this process is attached to, or embeds.
-    """
+    """The load of this process as a `Load`; its `watch` gets the outcomes."""
 
     def __init__(self, deployment: Deployment) -> None:
         self._deployment = deployment
@@ -139,10 +122,7 @@ class InProcessLoad:
         self._recoveries = RecoveryTimer(deployment.settings.shards, self._on_recovery)
 
     def watch(self, key: str, began_ns: int, ended_ns: int) -> None:
-        """Observe an outcome; passed to `Driver` as `watch`.
-
-        The driver's clock, `time.perf_counter_ns`, is Linux's monotonic clock.
-        """
+        """Observe an outcome; the driver's `time.perf_counter_ns` is Linux's monotonic clock."""
         self._recoveries.see(key, began_ns, ended_ns, committed=True)
         if not self._begun:
             with self._changed:
@@ -155,40 +135,29 @@ class InProcessLoad:
             self._changed.wait_for(lambda: self._begun or self._over)
 
     def end(self) -> None:
-        """Note the end of the load: there are no more outcomes."""
         with self._changed:
             self._over = True
             self._changed.notify_all()
 
     def watch_recovery(self, actor: str, at_ns: int) -> int:
-        """See `Load.watch_recovery`."""
         kill = Kill(next(self._numbers), actor, at_ns)
         self._recoveries.add(kill)
         return kill.number
 
     def took_ms(self, number: int, limit_s: float) -> float | None:
-        """See `Load.took_ms`; returns at once when the load is over."""
         with self._changed:
             self._changed.wait_for(lambda: number in self._took_ms or self._over, limit_s)
             return self._took_ms.get(number)
 
     def ray_kill(self, actor: str) -> int:
-        """See `Load.ray_kill`."""
-        name = actor if actor == "log" or actor.startswith("shard-") else service_actor(actor)
-        try:
-            handle = self._deployment.actor(name)
-            at_ns = time.monotonic_ns()
-            ray.kill(handle, no_restart=False)
-        except (IndefiniteError, RayError, ValueError):
-            return 0
-        return at_ns
+        return ray_kill(self._deployment, actor)
 
-    def kill(self) -> ProcessId | None:
+    def kill(self) -> bool:
         """Do nothing: this process must not be killed."""
-        return None
+        return False
 
     def start(self) -> None:
-        """Do nothing: this process has not ended."""
+        """Do nothing: this process has not exited."""
 
     def _on_recovery(self, kill: Kill, took_ms: float) -> None:
         with self._changed:
@@ -200,32 +169,24 @@ class InProcessLoad:
 def inject_during_load(
     text: str, deployment: Deployment, console: Console
 ) -> Iterator[tuple[InProcessLoad, ChaosSummary]]:
-    """Inject the planned faults while in the context, starting with the first outcome.
-
-    Args:
-        text: the plan, see `PlanText`.
-        deployment: the deployment with the actors.
-        console: shows every fault.
-    """
-    load, summary = InProcessLoad(deployment), ChaosSummary()
+    """Inject the faults of a `PlanText` while in the context, starting with the first outcome."""
     targets = Targets(deployment.data_dir)
-    summary.plan = PlanText.parse(text).plan(
-        targets.actors(), has_files=not targets.place.is_shared
-    )
-    console.print(
-        f"chaos seed {summary.plan.seed}: {len(summary.plan.steps)} steps ({summary.plan.words()})",
-        highlight=False,
-        soft_wrap=True,
-    )
-    view, over = ChaosView(console, len(summary.plan.steps), None), threading.Event()
-    injector = FaultInjector(targets, load, lambda: None, view.tell)
+    plan = PlanText.parse(text).plan(targets.actors(), has_files=not targets.place.is_shared)
+    load, summary = InProcessLoad(deployment), ChaosSummary(plan)
+    console.print(f"chaos seed {plan.seed}: {plan}", highlight=False, soft_wrap=True)
+    view, over = ChaosView(console, len(plan.steps), None), threading.Event()
+    injector = FaultInjector(targets, load, lambda: None, view.show)
     summary.faults = injector.faults
-    thread = threading.Thread(
-        target=_inject_plan,
-        args=(summary, injector, load, over),
-        name="fault-injector",
-        daemon=True,
-    )
+
+    def inject_plan() -> None:
+        load.wait_begun()
+        for step in plan.steps:
+            if over.is_set():
+                return
+            if any(fault.hung for fault in injector.inject(step)) and not over.is_set():
+                summary.failures.append(f"no outcome within {OUTCOME_S_MAX:.0f} s after {step}")
+
+    thread = threading.Thread(target=inject_plan, name="fault-injector", daemon=True)
     thread.start()
     try:
         yield load, summary
@@ -234,19 +195,3 @@ def inject_during_load(
         injector.heal()
         load.end()
         thread.join()
-
-
-def _inject_plan(
-    summary: ChaosSummary, injector: FaultInjector, load: InProcessLoad, over: threading.Event
-) -> None:
-    assert summary.plan is not None
-    load.wait_begun()
-    for step in summary.plan.steps:
-        if over.is_set():
-            return
-        done = injector.inject(step)
-        hung = [
-            fault for fault in done if fault.waited and not fault.missed and fault.took_ms is None
-        ]
-        if hung and not over.is_set():
-            summary.failures.append(f"no outcome within {OUTCOME_S_MAX:.0f} s after {step}")

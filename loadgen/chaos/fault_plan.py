@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import cycle, islice
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
@@ -38,7 +39,7 @@ class Kind(StrEnum):
     RAYLET = "raylet"
     # SIGKILL of Ray's GCS
     GCS = "gcs"
-    # SIGKILL of the supervisor, which ends the Ray head, too
+    # SIGKILL of the supervisor, which also stops the Ray head
     KEEPER = "keeper"
     # SIGKILL of every process of the deployment at once, and of the driver
     ALL = "all"
@@ -62,6 +63,11 @@ PLANNED = frozenset(Kind) - {Kind.FAILOVER, Kind.NODE, Kind.ZOMBIE, Kind.PARTITI
 USUAL = PLANNED - {Kind.FULL_DISK}
 # Faults of actors that have a database
 DISK_KINDS = frozenset({Kind.STRACE, Kind.SLOW_DISK, Kind.DISK_ERROR})
+LOSES_DRIVER = frozenset({Kind.DRIVER, *HEAD, Kind.ALL})
+# Faults of a node or a database server that the actors survive
+OUTSIDE = frozenset({Kind.FAILOVER, Kind.ZOMBIE, Kind.PARTITION})
+# Faults that kill no process, or only as a consequence
+LEAVES_ALIVE = OUTSIDE | {Kind.STOP, Kind.SLOW_DISK, Kind.FULL_DISK, Kind.DISK_ERROR}
 
 _WEIGHT = {
     Kind.KILL: 40,
@@ -106,17 +112,9 @@ _SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One fault.
+    """One fault, which follows `pause_ms` after the last recovery and lasts `hold_ms`.
 
-    Attributes:
-        number: from 1.
-        kind: kind of the fault.
-        pause_ms: pause before it, after the recovery from the last one.
-        actors: the affected actors: log, shard-0, inventory, ...; empty if the kind implies them.
-        hold_ms: how long the fault lasts.
-        times: number of kills of a nested one.
-        calls: system calls that are counted or affected.
-        at: number of the call that is affected.
+    A nested fault kills `times` times. A disk fault affects call number `at` of the system `calls`.
     """
 
     number: int
@@ -138,33 +136,23 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All faults of a run in order."""
-
     seed: int
     steps: tuple[Step, ...]
 
     def kinds(self) -> Counter[Kind]:
-        """Return the number of steps of each kind."""
         return Counter(step.kind for step in self.steps)
 
-    def words(self) -> str:
-        """Return the same as text."""
-        return ", ".join(f"{kind} {number}" for kind, number in sorted(self.kinds().items()))
+    def __str__(self) -> str:
+        kinds = ", ".join(f"{kind} {number}" for kind, number in sorted(self.kinds().items()))
+        return f"{len(self.steps)} steps ({kinds})"
 
 
 def make_plan(
     seed: int, budget_s: float, actors: Sequence[str], kinds: Collection[Kind] = USUAL
 ) -> Plan:
-    """Return a plan that takes about `budget_s`.
+    """Return a plan that takes about `budget_s`; the same arguments give the same plan.
 
-    Args:
-        seed: with the same other arguments, the same seed gives the same plan.
-        budget_s: seconds for the faults and their recoveries.
-        actors: names, those with a database first: log, services, then shards.
-        kinds: faults to choose from.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT when no step fits.
+    `actors` lists log and services before the shards. Raises E_INVALID_INPUT if no step fits.
     """
     # Another text would change the plan of every seed
     draw = random.Random(f"{seed}/nemesis")
@@ -176,26 +164,19 @@ def make_plan(
         raise DefiniteError(
             ErrorCode.INVALID_INPUT, f"no fault fits into {budget_s:.0f} s: allow more time"
         )
-    turns = _turns(draw, actors)
-    return Plan(
-        seed,
-        tuple(_step(draw, number, kind, actors, turns) for number, kind in enumerate(order, 1)),
-    )
+    victims = _victims(draw, actors)
+    steps = (_step(draw, number, kind, actors, victims) for number, kind in enumerate(order, 1))
+    return Plan(seed, tuple(steps))
 
 
 def _rare(draw: random.Random, budget_s: float, kinds: Collection[Kind]) -> list[Kind]:
     """Return the faults that take long and come in fixed numbers, in random order."""
     found = [Kind.ALL] * max(1, round(budget_s / _ALL_EVERY_S)) if Kind.ALL in kinds else []
-    found += (
-        [Kind.DRIVER] * max(1, round(budget_s / _DRIVER_EVERY_S)) if Kind.DRIVER in kinds else []
-    )
-    heads = [kind for kind in HEAD if kind in kinds]
-    least = 1 if set(_WEIGHT) & set(kinds) else len(heads)
-    found += (
-        [heads[index % len(heads)] for index in range(max(least, round(budget_s / _HEAD_EVERY_S)))]
-        if heads
-        else []
-    )
+    if Kind.DRIVER in kinds:
+        found += [Kind.DRIVER] * max(1, round(budget_s / _DRIVER_EVERY_S))
+    if heads := [kind for kind in HEAD if kind in kinds]:
+        least = 1 if set(_WEIGHT) & set(kinds) else len(heads)
+        found += islice(cycle(heads), max(least, round(budget_s / _HEAD_EVERY_S)))
     draw.shuffle(found)
     return found
 
@@ -222,14 +203,14 @@ def _spread(draw: random.Random, frequent: list[Kind], rare: list[Kind]) -> list
     return order
 
 
-def _turns(draw: random.Random, actors: Sequence[str]) -> Iterator[str]:
+def _victims(draw: random.Random, actors: Sequence[str]) -> Iterator[str]:
     """Yield every actor once, in random order, repeatedly."""
     while True:
         yield from draw.sample(list(actors), len(actors))
 
 
 def _step(
-    draw: random.Random, number: int, kind: Kind, actors: Sequence[str], turns: Iterator[str]
+    draw: random.Random, number: int, kind: Kind, actors: Sequence[str], victims: Iterator[str]
 ) -> Step:
     step = Step(number, kind, draw.randint(*_PAUSE_MS))
     with_database = [actor for actor in actors if not actor.startswith("shard-")]
@@ -242,7 +223,7 @@ def _step(
         return replace(step, hold_ms=draw.randint(*_FULL_MS))
     if kind not in ONE_ACTOR:
         return step
-    step = replace(step, actors=(next(turns),))
+    step = replace(step, actors=(next(victims),))
     if kind is Kind.STOP:
         span = _LONG_STOP_MS if draw.random() < _LONG_STOP_SHARE else _STOP_MS
         return replace(step, hold_ms=draw.randint(*span))
@@ -258,11 +239,7 @@ def _disk_step(draw: random.Random, step: Step) -> Step:
 
 
 def refuse_file_faults(named: Collection[Kind]) -> None:
-    """Refuse faults that a deployment in PostgreSQL cannot have.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT.
-    """
+    """Raise E_INVALID_INPUT for faults that a deployment in PostgreSQL cannot have."""
     if found := sorted((DISK_KINDS | {Kind.FULL_DISK}).intersection(named)):
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
@@ -272,11 +249,7 @@ def refuse_file_faults(named: Collection[Kind]) -> None:
 
 
 def parse_kinds(text: str | None, allowed: Collection[Kind]) -> frozenset[Kind] | None:
-    """Return the kinds from `kill,stop,all`; None if no text is given.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the allowed kinds.
-    """
+    """Parse a text such as `kill,stop,all`, or raise E_INVALID_INPUT naming the allowed kinds."""
     if text is None:
         return None
     names = {kind.value: kind for kind in allowed}

@@ -8,9 +8,9 @@ ends every connected process when the head is lost.
 
 from __future__ import annotations
 
+import os
 import re
 import signal
-import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -22,23 +22,15 @@ from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive
+from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive, wait_for_end
 
 POLL_S = 0.005
 _LOG_FILE = re.compile(r"(.+)-(\d+)\.jsonl")
 
 
 class Targets:
-    """The processes of the deployment on a data directory.
-
-    Args:
-        data: data directory of a running deployment.
-    """
-
     def __init__(self, data: Path) -> None:
         self.place = place_at(data)
-        # Never set, only waited for: nothing signals a new process
-        self._pause = threading.Event()
 
     def actors(self) -> list[str]:
         """Return the names of all actors as a plan has them: log, services, shards."""
@@ -46,11 +38,7 @@ class Targets:
         return ["log", *record.services, *(f"shard-{index}" for index in range(record.shards))]
 
     def record(self) -> DeploymentRecord:
-        """Return the record of the deployment that runs or last ran.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: none ever did.
-        """
+        """Return the record of the deployment that runs or last ran."""
         record = self.place.record()
         if record is None:
             raise IndefiniteError(ErrorCode.UNREACHABLE, f"nothing ever ran on {self.place.path}")
@@ -61,11 +49,11 @@ class Targets:
         found = self.living_processes(name)
         return max(found, key=lambda process: process.started) if found else None
 
-    def living_processes(self, name: str) -> list[ProcessId]:
-        """Return every living process of that actor.
+    def running(self) -> dict[str, ProcessId]:
+        return {name: process for name in self.actors() if (process := self.actor(name))}
 
-        There are several while an old one has not noticed that it was replaced.
-        """
+    def living_processes(self, name: str) -> list[ProcessId]:
+        """Return the actor's processes: several if an old one has not noticed its successor."""
         found = []
         for path in self.place.path.joinpath("logs").glob(f"{name}-*.jsonl"):
             match = _LOG_FILE.fullmatch(path.name)
@@ -96,27 +84,17 @@ class Targets:
     def successors(
         self, before: Mapping[str, ProcessId | None], limit_s: float
     ) -> Iterator[tuple[str, ProcessId]]:
-        """Yield each actor's newer process as soon as it is found; skip those without one in time.
-
-        Args:
-            before: the old process, by actor.
-            limit_s: time limit for all of them.
-        """
+        """Yield each actor's newer process as soon as it is found, until the time is up."""
         waiting, end_s = dict(before), time.monotonic() + limit_s
         while waiting and time.monotonic() < end_s:
             for name, old in list(waiting.items()):
                 found = self.actor(name)
-                if (
-                    found is not None
-                    and found != old
-                    and (old is None or found.started >= old.started)
-                ):
+                if found and found != old and (old is None or found.started >= old.started):
                     del waiting[name]
                     yield name, found
-            self._pause.wait(POLL_S)
+            time.sleep(POLL_S)
 
     def has_logged(self, name: str, process: ProcessId, event: str) -> bool:
-        """Return whether that process of an actor has written an event of that name."""
         path = self.place.path / "logs" / f"{name}-{process.pid}.jsonl"
         return path.is_file() and f'"event":"{event}"' in path.read_text(errors="replace")
 
@@ -127,7 +105,7 @@ class Targets:
             record = self.place.running()
             if record is not None and record.state == "serving" and record.run != other_than:
                 return True
-            self._pause.wait(POLL_S * 10)
+            time.sleep(POLL_S * 10)
         return False
 
 
@@ -140,6 +118,18 @@ def send(process: ProcessId, number: signal.Signals) -> bool:
     except psutil.NoSuchProcess:
         return False
     return True
+
+
+def wait_end(process: ProcessId, limit_s: float) -> bool:
+    """Wait for a process to exit; return whether it did."""
+    try:
+        pidfd = os.pidfd_open(process.pid)
+    except ProcessLookupError:
+        return True
+    try:
+        return not is_alive(process) or bool(wait_for_end([pidfd], limit_s))
+    finally:
+        os.close(pidfd)
 
 
 def _has_open(pid: int, path: Path) -> bool:

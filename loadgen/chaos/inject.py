@@ -1,122 +1,41 @@
-"""Inject the faults of a plan: find the process, inject, wait until callers are served again."""
+"""Inject the steps of a plan into processes and disks, and wait until callers are served again."""
 
 from __future__ import annotations
 
+import os
+import shutil
 import signal
+import subprocess
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
 
-from raytx.loadgen.chaos.disk_faults import DELAY_US, full_disk, injected, wait_end
-from raytx.loadgen.chaos.fault_plan import Kind, Step
-from raytx.loadgen.chaos.find_processes import Targets, send
-from raytx.loadgen.chaos.recovery_times import is_waited_for
+import ray
+
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, Kind, Step
+from raytx.loadgen.chaos.find_processes import Targets, send, wait_end
+from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
+from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.processes import ProcessId
 
-# Without an outcome for so long after a kill, something hangs
-OUTCOME_S_MAX = 120.0
 SUCCESSOR_S_MAX = 20.0
 STRACE_S_MAX = 6.0
 SERVING_S_MAX = 180.0
-LOSES_DRIVER = frozenset({Kind.DRIVER, Kind.RAYLET, Kind.GCS, Kind.KEEPER, Kind.ALL})
-LEAVES_ALIVE = frozenset(
-    # Faults that do not kill the process, or not by this program
-    {
-        Kind.STOP,
-        Kind.SLOW_DISK,
-        Kind.FULL_DISK,
-        Kind.DISK_ERROR,
-        Kind.FAILOVER,
-        Kind.ZOMBIE,
-        Kind.PARTITION,
-    }
-)
-
-
-class Load(Protocol):
-    """The part of the load that the injector needs; `LoadProcess` is one."""
-
-    def watch_recovery(self, actor: str, at_ns: int) -> int:
-        """Watch for the first outcome after a kill; return a number for `took_ms`."""
-
-    def took_ms(self, number: int, limit_s: float) -> float | None:
-        """Wait for that outcome and return how long it took; None if it did not come."""
-
-    def ray_kill(self, actor: str) -> int:
-        """Kill an actor by `ray.kill`; return the time, or 0 if that failed."""
-
-    def kill(self) -> ProcessId | None:
-        """Send SIGKILL to the driver."""
-
-    def start(self) -> None:
-        """Start the driver again."""
-
-
-@dataclass(slots=True)
-class InjectedFault:
-    """One fault of one process.
-
-    Attributes:
-        step: number of the plan's step.
-        kind: the step's kind.
-        actor: log, shard-0, inventory, driver, raylet, gcs_server, keeper or deployment.
-        at_ns: time by the machine's monotonic clock.
-        took_ms: from then to the first outcome that needed a successor; None: callers do not wait
-            for this actor, or it did not come.
-        missed: the process was not found, or survived.
-        waited: whether callers wait for this actor, so that `took_ms` is expected.
-    """
-
-    step: int
-    kind: Kind
-    actor: str
-    at_ns: int
-    took_ms: float | None = None
-    missed: bool = False
-    waited: bool = True
-
-    @property
-    def killed(self) -> bool:
-        """Return whether a process was killed."""
-        return not self.missed and self.kind not in LEAVES_ALIVE
-
-    @property
-    def role(self) -> str:
-        """Return the actor without a shard's number."""
-        return "shard" if self.actor.startswith("shard-") else self.actor
-
-
-def await_recoveries(
-    load: Load, faults: Sequence[InjectedFault], on_fault: Callable[[InjectedFault], None]
-) -> None:
-    """Wait until every affected actor has served callers, and record how long that took.
-
-    Args:
-        load: the load.
-        faults: the faults.
-        on_fault: called with each fault that callers waited for.
-    """
-    waited = [fault for fault in faults if fault.waited]
-    numbers = [
-        load.watch_recovery("log" if fault.kind in LOSES_DRIVER else fault.actor, fault.at_ns)
-        for fault in waited
-    ]
-    for number, fault in zip(numbers, waited, strict=True):
-        fault.took_ms = load.took_ms(number, OUTCOME_S_MAX)
-        on_fault(fault)
+DELAY_US = 400_000
+# A larger file system was not made for this test, and is not filled
+FULL_BYTES_MAX = 4 << 30
 
 
 class FaultInjector:
     """Injects the steps of a plan, one after the other.
 
-    Args:
-        targets: the deployment's processes.
-        load: the load.
-        bring_up: restarts the deployment after its supervisor was killed, and returns when it
-            serves.
-        on_fault: called with every fault as it happens, and again after the recovery.
+    `bring_up` restarts the deployment after its supervisor was killed. `on_fault` is called with
+    every fault when it is injected, and again after the recovery.
     """
 
     def __init__(
@@ -126,169 +45,175 @@ class FaultInjector:
         bring_up: Callable[[], None],
         on_fault: Callable[[InjectedFault], None],
     ) -> None:
-        self._targets, self._load, self._bring_up, self._on_fault = (
-            targets,
-            load,
-            bring_up,
-            on_fault,
-        )
-        self._stopped: list[ProcessId] = []
-        # Set by `heal`, which ends every wait
+        self._targets, self._load = targets, load
+        self._bring_up, self._on_fault = bring_up, on_fault
         self._healing = threading.Event()
         self.faults: list[InjectedFault] = []
-        self._injections: dict[Kind, Callable[[Step], list[InjectedFault]]] = {
-            Kind.KILL: self._kill,
-            Kind.TOGETHER: self._kill,
-            Kind.RAY_KILL: self._ray_kill,
-            Kind.STOP: self._stop,
-            Kind.NESTED: self._nested,
-            Kind.STRACE: self._strace,
-            Kind.SLOW_DISK: self._slow_disk,
-            Kind.DISK_ERROR: self._disk_error,
-            Kind.FULL_DISK: self._full_disk,
-            Kind.DRIVER: self._driver,
-            Kind.RAYLET: self._raylet,
-            Kind.GCS: self._gcs,
-            Kind.KEEPER: self._keeper,
-            Kind.ALL: self._all,
-        }
 
     def inject(self, step: Step) -> list[InjectedFault]:
-        """Inject the faults of a step, wait until callers are served again, return the faults."""
         self._healing.wait(step.pause_ms / 1_000)
-        faults = self._injections[step.kind](step)
+        before = len(self.faults)
         if step.kind in LOSES_DRIVER:
+            self._lose_driver(step)
             self._load.start()
-        await_recoveries(self._load, faults, self._on_fault)
-        return faults
+        else:
+            self._harm_actors(step)
+        await_recoveries(self._load, self.faults[before:], self._on_fault)
+        return self.faults[before:]
 
     def heal(self) -> None:
-        """End the fault that lasts; later ones have no pause before them and end at once."""
+        """End the fault that lasts; later ones have no pause before them, and end at once."""
         self._healing.set()
-        for process in self._stopped:
-            send(process, signal.SIGCONT)
-        self._stopped.clear()
 
-    def _kill(self, step: Step) -> list[InjectedFault]:
-        victims = [(actor, self._targets.living_processes(actor)) for actor in step.actors]
-        return [self._kill_processes(step, actor, *processes) for actor, processes in victims]
+    def _harm_actors(self, step: Step) -> None:
+        # A full disk names no actor, and every order needs the log
+        actor = step.actors[0] if step.actors else "log"
+        process = self._targets.actor(actor)
+        match step.kind:
+            case Kind.KILL | Kind.TOGETHER:
+                # All processes of an actor are killed, so that the next to serve is a successor
+                victims = {name: self._targets.living_processes(name) for name in step.actors}
+                for name, processes in victims.items():
+                    self._kill(step, name, *processes)
+            case Kind.RAY_KILL:
+                at_ns = self._load.ray_kill(actor)
+                self._record(step, actor, at_ns, missed=not at_ns)
+            case Kind.NESTED:
+                for _ in range(step.times - 1):
+                    self._kill(step, actor, process).waited = False
+                    process = self._targets.successor(actor, process, SUCCESSOR_S_MAX)
+                self._kill(step, actor, process)
+            case Kind.FULL_DISK:
+                self._hold(step, actor, full_disk(self._targets.place.path))
+            case _ if process is None:
+                self._record(step, actor, missed=True)
+            case Kind.STOP:
+                self._hold(step, actor, _stopped(process))
+            case Kind.SLOW_DISK:
+                self._hold(step, actor, injected(process, step.calls, f"delay_enter={DELAY_US}"))
+            case _:
+                fault = "signal=SIGKILL" if step.kind is Kind.STRACE else "error=EIO"
+                with injected(process, step.calls, f"{fault}:when={step.at}"):
+                    self._record(step, actor, missed=not wait_end(process, STRACE_S_MAX))
 
-    def _ray_kill(self, step: Step) -> list[InjectedFault]:
-        at_ns = self._load.ray_kill(step.actors[0])
-        return [self._record(step, step.actors[0], at_ns or time.monotonic_ns(), missed=not at_ns)]
+    def _lose_driver(self, step: Step) -> None:
+        at_ns, targets = time.monotonic_ns(), self._targets
+        match step.kind:
+            case Kind.DRIVER:
+                self._record(step, "driver", at_ns, missed=not self._load.kill())
+            case Kind.KEEPER:
+                self._kill(step, "keeper", targets.record().owner)
+                self._bring_up()
+            case Kind.ALL:
+                self._kill(step, "deployment", *targets.all_processes())
+                self._load.kill()
+                self._bring_up()
+            case _:
+                server = "raylet" if step.kind is Kind.RAYLET else "gcs_server"
+                run = targets.record().run
+                if not self._kill(step, server, targets.server(server)).missed:
+                    targets.wait_serving(run, SERVING_S_MAX)
+        # Ray would end the driver sooner or later, because its cluster is gone
+        self._load.kill()
 
-    def _stop(self, step: Step) -> list[InjectedFault]:
-        process = self._targets.actor(step.actors[0])
-        if process is None or not send(process, signal.SIGSTOP):
-            return [self._record(step, step.actors[0], missed=True)]
-        self._stopped.append(process)
-        fault = self._record(step, step.actors[0])
-        self._healing.wait(step.hold_ms / 1_000)
-        send(process, signal.SIGCONT)
-        self._stopped.remove(process)
-        # The recovery time counts from the end of the stop
-        fault.at_ns = time.monotonic_ns()
-        return [fault]
-
-    def _nested(self, step: Step) -> list[InjectedFault]:
-        process = self._targets.actor(step.actors[0])
-        faults = [self._kill_processes(step, step.actors[0], process)]
-        for _ in range(step.times - 1):
-            process = self._targets.successor(step.actors[0], process, SUCCESSOR_S_MAX)
-            faults[-1].waited = False
-            faults.append(self._kill_processes(step, step.actors[0], process))
-        return faults
-
-    def _kill_processes(
-        self, step: Step, actor: str, *processes: ProcessId | None
-    ) -> InjectedFault:
-        """Kill an actor's processes.
-
-        All of them are killed if there are several, so that whichever serves afterwards is a
-        successor.
-        """
+    def _kill(self, step: Step, actor: str, *processes: ProcessId | None) -> InjectedFault:
         at_ns = time.monotonic_ns()
-        there = [send(process, signal.SIGKILL) for process in processes if process is not None]
-        return self._record(step, actor, at_ns, missed=not any(there))
+        alive = [send(process, signal.SIGKILL) for process in processes if process is not None]
+        return self._record(step, actor, at_ns, missed=not any(alive))
 
-    def _strace(self, step: Step) -> list[InjectedFault]:
-        return self._inject_until_end(step, f"signal=SIGKILL:when={step.at}")
-
-    def _disk_error(self, step: Step) -> list[InjectedFault]:
-        return self._inject_until_end(step, f"error=EIO:when={step.at}")
-
-    def _inject_until_end(self, step: Step, what: str) -> list[InjectedFault]:
-        process = self._targets.actor(step.actors[0])
-        if process is None:
-            return [self._record(step, step.actors[0], missed=True)]
-        with injected(process, step.calls, what):
-            ended = wait_end(process, STRACE_S_MAX)
-            return [self._record(step, step.actors[0], missed=not ended)]
-
-    def _slow_disk(self, step: Step) -> list[InjectedFault]:
-        process = self._targets.actor(step.actors[0])
-        if process is None:
-            return [self._record(step, step.actors[0], missed=True)]
-        fault = self._record(step, step.actors[0])
-        with injected(process, step.calls, f"delay_enter={DELAY_US}"):
+    def _hold(self, step: Step, actor: str, condition: AbstractContextManager[object]) -> None:
+        with condition:
+            fault = self._record(step, actor)
             self._healing.wait(step.hold_ms / 1_000)
+        # The recovery time counts from the end of the fault
         fault.at_ns = time.monotonic_ns()
-        return [fault]
-
-    def _full_disk(self, step: Step) -> list[InjectedFault]:
-        with full_disk(self._targets.place.path):
-            # Every order needs the log
-            fault = self._record(step, "log")
-            self._healing.wait(step.hold_ms / 1_000)
-        fault.at_ns = time.monotonic_ns()
-        return [fault]
-
-    def _driver(self, step: Step) -> list[InjectedFault]:
-        at_ns = time.monotonic_ns()
-        return [self._record(step, "driver", at_ns, missed=self._load.kill() is None)]
-
-    def _raylet(self, step: Step) -> list[InjectedFault]:
-        return self._lose_server(step, "raylet")
-
-    def _gcs(self, step: Step) -> list[InjectedFault]:
-        return self._lose_server(step, "gcs_server")
-
-    def _lose_server(self, step: Step, server: str) -> list[InjectedFault]:
-        before = self._targets.record().run
-        faults = [self._kill_processes(step, server, self._targets.server(server))]
-        if not faults[0].missed:
-            self._targets.wait_serving(before, SERVING_S_MAX)
-        # Ray ends the driver sooner or later, since its cluster is gone
-        self._load.kill()
-        return faults
-
-    def _keeper(self, step: Step) -> list[InjectedFault]:
-        faults = [self._kill_processes(step, "keeper", self._targets.record().owner)]
-        self._bring_up()
-        self._load.kill()
-        return faults
-
-    def _all(self, step: Step) -> list[InjectedFault]:
-        at_ns = time.monotonic_ns()
-        for process in self._targets.all_processes():
-            send(process, signal.SIGKILL)
-        self._load.kill()
-        faults = [self._record(step, "deployment", at_ns)]
-        self._bring_up()
-        return faults
 
     def _record(
         self, step: Step, actor: str, at_ns: int = 0, *, missed: bool = False
     ) -> InjectedFault:
         waited = step.kind in LOSES_DRIVER or is_waited_for(actor)
-        fault = InjectedFault(
-            step.number,
-            step.kind,
-            actor,
-            at_ns or time.monotonic_ns(),
-            missed=missed,
-            waited=waited,
-        )
+        at_ns = at_ns or time.monotonic_ns()
+        fault = InjectedFault(step.number, step.kind, actor, at_ns, missed=missed, waited=waited)
         self.faults.append(fault)
         self._on_fault(fault)
         return fault
+
+
+def ray_kill(deployment: Deployment, actor: str) -> int:
+    """Kill an actor so that Ray restarts it; return the monotonic time in ns, or 0 on failure."""
+    name = actor if actor == "log" or actor.startswith("shard-") else service_actor(actor)
+    try:
+        handle = deployment.actor(name)
+        at_ns = time.monotonic_ns()
+        ray.kill(handle, no_restart=False)
+    except Exception:  # noqa: BLE001 - whatever Ray raises, this process keeps placing orders
+        return 0
+    return at_ns
+
+
+@contextmanager
+def _stopped(process: ProcessId) -> Iterator[None]:
+    send(process, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send(process, signal.SIGCONT)
+
+
+def has_strace() -> bool:
+    return shutil.which("strace") is not None
+
+
+@contextmanager
+def injected(process: ProcessId, calls: Sequence[str], fault: str) -> Iterator[None]:
+    """Have strace inject a fault such as `error=EIO:when=3` into a process's system calls."""
+    names, null = ",".join(calls), subprocess.DEVNULL
+    command = ["strace", "-f", "-qq", "-p", str(process.pid), "-o", os.devnull]
+    command += ["-e", f"trace={names}", "-e", f"inject={names}:{fault}"]
+    tracer = subprocess.Popen(command, stdin=null, stdout=null, stderr=null)  # noqa: S603 - a fixed command
+    try:
+        yield
+    finally:
+        # On SIGTERM, strace detaches from the process
+        tracer.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            tracer.wait(STRACE_S_MAX)
+        tracer.kill()
+        tracer.wait()
+        send(process, signal.SIGCONT)
+
+
+@contextmanager
+def full_disk(directory: Path) -> Iterator[int]:
+    """Fill the directory's file system while in the context; yield the number of bytes taken."""
+    system = os.statvfs(directory)
+    if system.f_blocks * system.f_frsize > FULL_BYTES_MAX:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"{directory} is on a file system of more than {FULL_BYTES_MAX >> 30} GB: "
+            "it is not filled",
+        )
+    with tempfile.NamedTemporaryFile(dir=directory, prefix="filler-") as filler:
+        taken = 0
+        for chunk in (1 << 20, 4096):
+            # Until ENOSPC
+            with suppress(OSError):
+                while True:
+                    os.posix_fallocate(filler.fileno(), taken, chunk)
+                    taken += chunk
+        yield taken
+
+
+@contextmanager
+def small_disk(size_mb: int) -> Iterator[Path]:
+    """Mount a tmpfs of that size while in the context, or raise E_CONFIG."""
+    with tempfile.TemporaryDirectory(prefix="raytx-disk-") as where:
+        mount = ["mount", "-t", "tmpfs", "-o", f"size={size_mb}m,mode=0700", "tmpfs", where]
+        made = subprocess.run(mount, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
+        if made.returncode:
+            message = f"no tmpfs can be mounted here ({made.stderr.strip()}): run it as root"
+            raise DefiniteError(ErrorCode.CONFIG, message)
+        try:
+            yield Path(where)
+        finally:
+            subprocess.run(["umount", "-l", where], check=False)  # noqa: S603, S607 - as above

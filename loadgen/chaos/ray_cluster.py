@@ -1,4 +1,4 @@
-"""A Ray cluster of several nodes on this machine, each of which can be stopped and replaced."""
+"""Ray clusters on one machine, and the namespaces that separate their nodes."""
 
 from __future__ import annotations
 
@@ -14,20 +14,18 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 import psutil
 
-from raytx.loadgen.chaos.namespaces import SimulatedMachine
-from raytx.orchestrator.deploy.supervisor.ray_head import write_private
 from raytx.orchestrator.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 
-# Ray resources of nodes that may run actors with a database, and shards
+# Ray resources of the nodes that may run actors with a database, and shards
 STORE, SHARD = "raytx_store", "raytx_shard"
-_MANY = 1_000
 _STOP_S_MAX = 20.0
 _STARTS_MAX = 3
 # Like the Ray head's own environment, with health checks that notice a dead node in about 2 s
@@ -47,163 +45,124 @@ ENVIRONMENT = {
 
 @dataclass(slots=True)
 class RayNode:
-    """A running node."""
-
     ip: str
-    gcs: str
-    raylet: ProcessId
     process: subprocess.Popen[bytes]
+    raylet: ProcessId
 
     def hosts(self, process: ProcessId) -> bool:
-        """Return whether that process is a worker of this node: a raylet is its workers' parent."""
+        """Return whether the process is a worker of this node, that is, a child of its raylet."""
         with suppress(psutil.NoSuchProcess):
             return psutil.Process(process.pid).ppid() == self.raylet.pid
         return False
 
     def processes(self) -> list[ProcessId]:
-        """Return the node's process and all its descendants."""
-        try:
-            tree = [
-                psutil.Process(self.process.pid),
-                *psutil.Process(self.process.pid).children(recursive=True),
-            ]
-        except psutil.NoSuchProcess:
-            return []
-        return [found for child in tree if (found := identify(child.pid)) is not None]
+        return _descendants(self.process)
 
 
-class Nodes:
-    """The nodes of one cluster; the first one that is started is its head.
+class RayCluster:
+    """The nodes of one cluster, for a `with` block; the first node that is started is the head.
 
-    Args:
-        directory: a private directory with a short path, for sockets, logs and the token.
+    `address` is that of the GCS. Processes that use the cluster need its `environment`.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self._directory, token = directory, directory / "token"
-        write_private(token, secrets.token_hex(32))
-        self.environment: Mapping[str, str] = (
-            os.environ | ENVIRONMENT | {"RAY_AUTH_TOKEN_PATH": str(token)}
-        )
-        self.gcs = ""
-        self._all: list[RayNode] = []
+    def __init__(self) -> None:
+        inherited = {name: one for name, one in os.environ.items() if not name.startswith("RAY_")}
+        self.environment = inherited | ENVIRONMENT | {"RAY_AUTH_TOKEN": secrets.token_hex(32)}
+        self.address = ""
+        self.nodes: dict[str, RayNode] = {}
 
-    def start(self, ip: str, resources: Sequence[str] = (), command: Sequence[str] = ()) -> RayNode:
-        """Start a node and wait until it is ready.
+    def __enter__(self) -> Self:
+        # Sockets need a short path
+        self._directory = Path(tempfile.mkdtemp(prefix="raytx-n"))
+        return self
 
-        Args:
-            ip: the node's address; every node has its own.
-            resources: `STORE`, `SHARD`.
-            command: prefix of its command, such as `ip netns exec NAME`.
+    def __exit__(self, *_: object) -> None:
+        for ip in reversed(list(self.nodes)):
+            self.end(ip)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
-        Raises:
-            IndefiniteError: E_UNREACHABLE: several attempts failed.
+    def start(
+        self, ip: str, resources: Sequence[str] = (), command: Sequence[str] = (), **options: object
+    ) -> RayNode:
+        """Start a node under the prefix `command` and wait for it, or raise E_UNREACHABLE.
+
+        The `options` are those of `ray_node.run`.
         """
-        arguments = [
-            *command,
-            sys.executable,
-            "-m",
-            "raytx.loadgen.chaos.ray_node",
-            "--temp-dir",
-            str(self._directory),
-            "--ip",
-            ip,
-            "--gcs",
-            self.gcs,
-            "--resources",
-            json.dumps(dict.fromkeys(resources, _MANY)),
-        ]
+        usual = {"directory": str(self._directory), "ip": ip, "gcs": self.address}
+        options = usual | {"resources": list(resources)} | options
+        node = [sys.executable, "-m", "raytx.loadgen.chaos.ray_node", json.dumps(options)]
+        log = self._directory / f"node-{ip}.log"
         # Ray allows a node 30 s for its start, which a busy machine may exceed
         for _ in range(_STARTS_MAX):
-            node = self._try(ip, arguments)
-            if node is not None:
-                self.gcs = self.gcs or node.gcs
-                self._all.append(node)
-                return node
-        last = self._log_path(ip).read_text(errors="replace").strip().rpartition("\n")[2]
+            with log.open("ab") as errors:
+                process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
+                    [*command, *node],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=errors,
+                    env=self.environment,
+                    start_new_session=True,
+                )
+            assert process.stdout is not None
+            ready = next((line for line in process.stdout if line.startswith(b"{")), None)
+            if ready and (raylets := _descendants(process, "raylet")):
+                self.address = self.address or json.loads(ready)["gcs"]
+                self.nodes[ip] = RayNode(ip, process, raylets[0])
+                return self.nodes[ip]
+            _end(process)
+        last = log.read_text(errors="replace").strip()[-500:]
         raise IndefiniteError(ErrorCode.UNREACHABLE, f"no Ray node started at {ip}: {last}")
 
-    def _try(self, ip: str, arguments: Sequence[str]) -> RayNode | None:
-        with self._log_path(ip).open("ab") as errors:
-            process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
-                arguments,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=errors,
-                env=dict(self.environment),
-            )
-        assert process.stdout is not None
-        message: dict[str, Any] = json.loads(process.stdout.readline() or b"{}")
-        raylet = identify(message["raylet"]) if message else None
-        if raylet is None:
-            _end(process)
-            return None
-        return RayNode(ip, message["gcs"], raylet, process)
+    def end(self, ip: str) -> None:
+        _end(self.nodes.pop(ip).process)
 
-    def _log_path(self, ip: str) -> Path:
-        return self._directory / f"node-{ip}.log"
 
-    def end(self, node: RayNode) -> None:
-        """End a node and everything that is left of it."""
-        self._all.remove(node)
-        left = node.processes()
-        _end(node.process)
-        end_all(left)
-
-    def close(self) -> None:
-        """End all nodes, the head last."""
-        for node in reversed(list(self._all)):
-            self.end(node)
+def _descendants(process: subprocess.Popen[bytes], name: str = "") -> list[ProcessId]:
+    found = []
+    with suppress(psutil.NoSuchProcess):
+        for child in psutil.Process(process.pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if name in ("", child.name()) and (known := identify(child.pid)):
+                    found.append(known)
+    return found
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    for pipe in (process.stdin, process.stdout):
-        if pipe is not None:
-            pipe.close()
-    try:
-        process.wait(_STOP_S_MAX)
-    except subprocess.TimeoutExpired:
+    """Close a node's stdin, which makes it exit, and kill whatever is left of it."""
+    left = _descendants(process)
+    with process:
+        assert process.stdin is not None
+        process.stdin.close()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(_STOP_S_MAX)
         process.kill()
-        process.wait()
+    end_all(left)
 
 
-# The nodes share this machine's cores: no spare workers, no measuring of the machine
-_LEAN = {
-    "RAY_enable_worker_prestart": "0",
-    "RAY_prestart_worker_first_driver": "0",
-    "REPORTER_UPDATE_INTERVAL_MS": "600000",
-}
-# Runs a node again and again, until it has failed to start three times in a row
-_RESTART = 'failed=0; while [ $failed -lt 3 ]; do "$@" 2>>ray.log && failed=0 || ((++failed)); done'
+class MachineCluster(RayCluster):
+    """A cluster whose nodes are simulated machines. Every head has the same `address`."""
 
-
-class MachineCluster:
-    """A `with` block runs the cluster.
-
-    Args:
-        size: number of nodes, the head included.
-
-    Attributes:
-        head, workers: addresses of the machines.
-        address: of the GCS; every head has the same.
-        environment: of Ray on the machines that boot from now on, and for commands there.
-        machines: by address.
-    """
+    # The nodes share this machine's cores: no spare workers, no measuring of the machine
+    _LEAN = {  # noqa: RUF012 - never changed
+        "RAY_enable_worker_prestart": "0",
+        "RAY_prestart_worker_first_driver": "0",
+        "REPORTER_UPDATE_INTERVAL_MS": "600000",
+    }
+    # Restarts a node whenever it exits, until it has failed to start three times in a row
+    _RESTART = 'failed=0; while [ $failed -lt 3 ]; do "$@" && failed=0 || ((++failed)); done'
 
     def __init__(self, size: int) -> None:
+        super().__init__()
         self.head, *self.workers = (f"127.0.0.{2 + index}" for index in range(size))
         self._port = _free_port(self.head)
         self.address = f"{self.head}:{self._port}"
-        inherited = {name: one for name, one in os.environ.items() if not name.startswith("RAY_")}
         recommended = HEALTH_CHECKS | {SELF_CHECK: SELF_CHECK_MS}
-        checks = {f"RAY_{name}": str(value) for name, value in recommended.items()}
-        self.environment = inherited | ENVIRONMENT | _LEAN | checks
-        self.environment["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
+        self.environment |= self._LEAN
+        self.environment |= {f"RAY_{name}": str(value) for name, value in recommended.items()}
         self.machines: dict[str, SimulatedMachine] = {}
-        self._nodes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> Self:
-        self._disk = Path(tempfile.mkdtemp(prefix="raytx-m"))
+        super().__enter__()
         try:
             self.boot(self.head)
             with ThreadPoolExecutor() as starting:
@@ -216,40 +175,18 @@ class MachineCluster:
     def __exit__(self, *_: object) -> None:
         for ip in list(self.machines):
             self.kill(ip)
-        shutil.rmtree(self._disk)
+        super().__exit__()
 
     def boot(self, ip: str) -> None:
-        """Start a machine, and wait until it is a node.
-
-        Raises:
-            DefiniteError: E_CONFIG, see `SimulatedMachine`.
-            IndefiniteError: E_UNREACHABLE.
-        """
-        self.machines[ip] = machine = SimulatedMachine(ip, self._disk)
-        node = [sys.executable, "-m", "raytx.loadgen.chaos.ray_node", "--ip", ip]
-        node += ["--temp-dir", str(self._disk), "--end-with-raylet"]
-        node += ["--port", str(self._port)] if ip == self.head else ["--gcs", self.address]
-        self._nodes[ip] = process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
-            [*machine.command(), "bash", "-c", _RESTART, "restart", *node],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            env=self.environment,
-            start_new_session=True,
-        )
-        assert process.stdout is not None
-        if not any(line.startswith(b"{") for line in process.stdout):
-            last = (machine.home / "ray.log").read_text(errors="replace").strip()[-500:]
-            raise IndefiniteError(ErrorCode.UNREACHABLE, f"no Ray node started at {ip}: {last}")
-
-    def pids(self, ip: str) -> list[int]:
-        """Return the processes of a machine's Ray node, actors included, as this one knows them."""
-        return [one.pid for one in psutil.Process(self._nodes[ip].pid).children(recursive=True)]
+        self.machines[ip] = machine = SimulatedMachine(ip, self._directory)
+        command = [*machine.command(), "bash", "-c", self._RESTART, "restart"]
+        head = {"gcs": "", "port": self._port} if ip == self.head else {}
+        self.start(ip, (), command, end_with_raylet=True, **head)
 
     def kill(self, ip: str) -> None:
-        """Kill a machine."""
         self.machines.pop(ip).kill()
-        if node := self._nodes.pop(ip, None):
-            node.communicate()
+        if ip in self.nodes:
+            self.end(ip)
 
 
 def _free_port(ip: str) -> int:
@@ -258,3 +195,151 @@ def _free_port(ip: str) -> int:
         port = 20_000 + secrets.randbelow(10_000)
         with suppress(OSError), socket.create_server((ip, port)):
             return port
+
+
+_NAMESPACES = ("--mount", "--pid", "--uts")
+# The first process of a machine; the kernel kills all others when it exits
+_BOOT = """set -e
+mount -t tmpfs -o mode=700 tmpfs "$1"
+cat /proc/sys/kernel/random/uuid > "$1/boot_id"
+mount --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
+hostname "$2"
+echo ready
+read -r _"""
+
+
+class SimulatedMachine:
+    """A machine that has just booted with an empty disk; it exits with this process at the latest.
+
+    `ip` is its loopback address and host name. Each machine sees different files in the directory
+    `disk`, which this process reaches as `home`. Raises E_CONFIG if namespaces are not allowed.
+    """
+
+    def __init__(self, ip: str, disk: Path) -> None:
+        self.ip, self.disk = ip, disk
+        user = ["--map-root-user"] if os.geteuid() else []
+        unshare = ["env", "unshare", *user, *_NAMESPACES, "--kill-child", "--mount-proc"]
+        self._process = subprocess.Popen(  # noqa: S603 - a fixed script
+            [*unshare, "bash", "-c", _BOOT, "boot", str(disk), ip],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+        assert self._process.stdout is not None
+        if (answer := self._process.stdout.readline().strip()) != "ready":
+            self._process.communicate()
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"no machine can be simulated here ({answer}): install util-linux, and run it as "
+                "root or allow user namespaces",
+            )
+        (self._first,) = psutil.Process(self._process.pid).children()
+        self.home = Path(f"/proc/{self._first.pid}/root{disk}")
+
+    def command(self) -> tuple[str, ...]:
+        """Return the prefix that runs a command on this machine, in its home directory."""
+        user = ["--user", "--preserve-credentials"] if os.geteuid() else []
+        homes = (f"HOME={self.disk}", f"TMPDIR={self.disk}", f"XDG_STATE_HOME={self.disk}/state")
+        enter = ("nsenter", f"--target={self._first.pid}", *user, *_NAMESPACES)
+        return (*enter, "env", f"--chdir={self.disk}", *homes)
+
+    def run(self, *words: str, environment: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(  # noqa: S603 - the caller's own command
+            [*self.command(), *words], env=environment, capture_output=True, text=True, check=False
+        )
+
+    def kill(self) -> None:
+        """Send SIGKILL to all its processes at once; its disk is lost. Harmless when repeated."""
+        if self._process.returncode is None:
+            self._first.kill()
+            self._process.communicate()
+
+
+class Drop(StrEnum):
+    """Which packets are dropped: those to a namespace, those from it, or both."""
+
+    TO = "to"
+    FROM = "from"
+    BOTH = "both"
+
+
+class Network:
+    """Network namespaces 0, 1, ... behind a router that can drop packets, for a `with` block.
+
+    The machine's own network is neither reached nor changed. `name` must be unique on the machine,
+    and has at most 8 characters. Raises E_CONFIG if no namespaces can be made.
+    """
+
+    _SUBNET = "10.231"
+
+    def __init__(self, name: str, size: int) -> None:
+        self._name, self._size, self._router = name, size, f"{name}-router"
+        self._dropped: dict[int, Drop] = {}
+
+    def __enter__(self) -> Self:
+        try:
+            _ip(f"netns add {self._router}")
+            _ip(f"netns exec {self._router} sh -c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+            _ip(f"-n {self._router} link set lo up")
+            for index in range(self._size):
+                self._connect(index)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # The links are removed with their namespaces
+        for space in (*range(self._size), "router"):
+            with suppress(DefiniteError):
+                _ip(f"netns del {self._name}-{space}")
+
+    def ip(self, index: int) -> str:
+        return f"{self._SUBNET}.{index}.2"
+
+    def command(self, index: int) -> tuple[str, ...]:
+        """Return the prefix that runs a command in a namespace."""
+        return ("ip", "netns", "exec", f"{self._name}-{index}")
+
+    def drop(self, index: int, drop: Drop) -> None:
+        self._dropped[index] = drop
+        self._blackhole("add", index, drop)
+
+    def restore(self, index: int) -> None:
+        if index in self._dropped:
+            self._blackhole("del", index, self._dropped.pop(index))
+
+    def _blackhole(self, action: str, index: int, drop: Drop) -> None:
+        if drop is not Drop.FROM:
+            _ip(f"-n {self._router} route {action} blackhole {self.ip(index)}/32")
+        if drop is not Drop.TO:
+            _ip(f"-n {self._router} rule {action} from {self.ip(index)}/32 blackhole")
+
+    def _connect(self, index: int) -> None:
+        router, gateway = self._router, f"{self._SUBNET}.{index}.1"
+        space, near, far = (f"{self._name}{part}{index}" for part in "-re")
+        _ip(f"netns add {space}")
+        _ip(f"link add {near} netns {router} type veth peer name {far} netns {space}")
+        _ip(f"-n {router} addr add {gateway}/24 dev {near}")
+        _ip(f"-n {router} link set {near} up")
+        _ip(f"-n {space} link set lo up")
+        _ip(f"-n {space} addr add {self.ip(index)}/24 dev {far}")
+        _ip(f"-n {space} link set {far} up")
+        _ip(f"-n {space} route add default via {gateway}")
+
+
+def _ip(words: str, *more: str) -> None:
+    command = ["ip", *words.split(), *more]
+    try:
+        ended = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed commands
+    except FileNotFoundError:
+        message = "partitions need the command ip: install iproute2"
+        raise DefiniteError(ErrorCode.CONFIG, message) from None
+    if ended.returncode:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"no network can be made here ({' '.join(command)}: {ended.stderr.strip()}): "
+            "run it as root",
+        )

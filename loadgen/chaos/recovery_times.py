@@ -1,26 +1,91 @@
-"""Measure how long callers wait after a kill: until the first outcome that needs a successor."""
+"""Injected faults, and how long callers wait after one: until an outcome needs the successor."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol
 
+from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, Kind
 from raytx.orchestrator.core.ids import partition_of_key
 
 NEEDED_TO_COMMIT = frozenset({"inventory", "payment", "shipping", "database"})
+# Without an outcome for this long after a kill, something hangs
+OUTCOME_S_MAX = 120.0
 
 
-@dataclass(frozen=True, slots=True)
-class Kill:
-    """A kill whose recovery is measured.
+@dataclass(slots=True, eq=False)
+class InjectedFault:
+    """One fault of one process.
 
     Attributes:
-        number: identifies it.
-        actor: name of the killed actor.
-        at_ns: time by the machine's monotonic clock.
+        actor: log, shard-0, inventory, driver, raylet, gcs_server, keeper or deployment.
+        at_ns: by the machine's monotonic clock.
+        took_ms: from then to the first outcome that needed a successor; None if none came.
+        missed: the process was not found, or survived.
+        waited: whether callers wait for this actor, so that `took_ms` is expected.
     """
 
+    step: int
+    kind: Kind
+    actor: str
+    at_ns: int
+    took_ms: float | None = None
+    missed: bool = False
+    waited: bool = True
+
+    @property
+    def killed(self) -> bool:
+        return not self.missed and self.kind not in LEAVES_ALIVE
+
+    @property
+    def hung(self) -> bool:
+        return self.waited and not self.missed and self.took_ms is None
+
+    @property
+    def role(self) -> str:
+        return "shard" if self.actor.startswith("shard-") else self.actor
+
+
+class Load(Protocol):
+    """The part of a load that faults need. Times are by the machine's monotonic clock."""
+
+    def watch_recovery(self, actor: str, at_ns: int) -> int:
+        """Watch for the first outcome after a kill; return a number for `took_ms`."""
+
+    def took_ms(self, number: int, limit_s: float) -> float | None:
+        """Wait for that outcome; return None if the time is up or the load has ended."""
+
+    def ray_kill(self, actor: str) -> int:
+        """Kill an actor with `ray.kill`; return the time in ns, or 0 if that failed."""
+
+    def kill(self) -> bool:
+        """Send SIGKILL to the driver; return whether it was running."""
+
+    def start(self) -> None:
+        """Start the driver again."""
+
+
+def await_recoveries(
+    load: Load, faults: Sequence[InjectedFault], on_recovery: Callable[[InjectedFault], None]
+) -> None:
+    """Wait until every affected actor has served callers, and record how long that took."""
+    waited = [fault for fault in faults if fault.waited]
+    numbers = [
+        load.watch_recovery("log" if fault.kind in LOSES_DRIVER else fault.actor, fault.at_ns)
+        for fault in waited
+    ]
+    for number, fault in zip(numbers, waited, strict=True):
+        fault.took_ms = load.took_ms(number, OUTCOME_S_MAX)
+        on_recovery(fault)
+
+
+def is_waited_for(actor: str) -> bool:
+    return actor == "log" or actor.startswith("shard-") or actor in NEEDED_TO_COMMIT
+
+
+class Kill(NamedTuple):
     number: int
     actor: str
     at_ns: int
@@ -30,13 +95,8 @@ class RecoveryTimer:
     """Finds the first outcome after each kill that the killed actor took part in.
 
     Only orders submitted after the kill count. A shard takes part in the orders of its partitions,
-    the log in all of them, a service that prepares in those that committed. Callers do not wait for
-    a service that only acts after the commit, so its recovery is not measured.
-
-    Args:
-        shards: number of shards.
-        on_recovery: called with the kill and the milliseconds that it took, on the thread that got
-            the outcome.
+    the log in all orders, and a service that prepares in those that committed. A service that only
+    acts after the commit is not measured. `on_recovery` gets the kill and the milliseconds.
     """
 
     def __init__(self, shards: int, on_recovery: Callable[[Kill, float], None]) -> None:
@@ -45,34 +105,19 @@ class RecoveryTimer:
         self._lock = threading.Lock()
 
     def add(self, kill: Kill) -> None:
-        """Measure one more recovery."""
         with self._lock:
             self._open = (*self._open, kill)
 
     def see(self, key: str, began_ns: int, ended_ns: int, *, committed: bool) -> None:
-        """Observe an outcome; cheap while no recovery is awaited."""
         for kill in self._open:
-            if (
-                began_ns > kill.at_ns
-                and self.has_part(kill.actor, key, committed=committed)
-                and self._take(kill)
-            ):
-                self._on_recovery(kill, (ended_ns - kill.at_ns) / 1e6)
+            if began_ns > kill.at_ns and self._needs(kill.actor, key, committed=committed):
+                with self._lock:
+                    is_first = kill in self._open
+                    self._open = tuple(other for other in self._open if other != kill)
+                if is_first:
+                    self._on_recovery(kill, (ended_ns - kill.at_ns) / 1e6)
 
-    def has_part(self, actor: str, key: str, *, committed: bool) -> bool:
-        """Return whether that outcome was impossible without the actor."""
+    def _needs(self, actor: str, key: str, *, committed: bool) -> bool:
         if actor.startswith("shard-"):
-            return partition_of_key(key) % self._shards == int(actor.removeprefix("shard-"))
+            return actor == f"shard-{partition_of_key(key) % self._shards}"
         return actor == "log" or (committed and actor in NEEDED_TO_COMMIT)
-
-    def _take(self, kill: Kill) -> bool:
-        with self._lock:
-            if kill not in self._open:
-                return False
-            self._open = tuple(other for other in self._open if other != kill)
-            return True
-
-
-def is_waited_for(actor: str) -> bool:
-    """Return whether callers wait for what this actor does."""
-    return actor == "log" or actor.startswith("shard-") or actor in NEEDED_TO_COMMIT

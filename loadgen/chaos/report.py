@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import Any, Protocol, Self
 
 from rich.console import Console, Group, RenderableType
@@ -15,9 +13,9 @@ from rich.live import Live
 from rich.markup import escape
 from rich.table import Table
 
-from raytx.loadgen.chaos.fault_plan import Kind
-from raytx.loadgen.chaos.inject import LOSES_DRIVER, InjectedFault
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, Kind
 from raytx.loadgen.chaos.load_process import LoadProcess
+from raytx.loadgen.chaos.recovery_times import InjectedFault
 
 TERMINAL_S_MAX = 10.0
 
@@ -33,48 +31,9 @@ class Checked(Protocol):
         """Return plain data."""
 
 
-class Load(Protocol):
-    """The part of the load that a report needs; `LoadProcess` is one."""
-
-    starts: int
-
-    def total(self) -> Counter[str]:
-        """Return the number of orders by outcome."""
-
-    def aborted_by_code(self) -> Counter[str]:
-        """Return the number of aborts by code."""
-
-
-@dataclass(slots=True)
-class CampaignResult:
-    """The result of a run after all faults were healed.
-
-    Attributes:
-        terminal_s: from the last heal until no transaction was open; None: some still were.
-        placed_s: seconds during which orders were placed, outages included.
-        checks: results of audits and checks, by name.
-        failures: other failures, for the user.
-        counts: counts by name.
-        terminal_s_max: the limit of `terminal_s`.
-    """
-
-    terminal_s: float | None
-    placed_s: float
-    checks: dict[str, Checked] = field(default_factory=dict)
-    failures: list[str] = field(default_factory=list)
-    counts: dict[str, int] = field(default_factory=dict)
-    terminal_s_max: float = TERMINAL_S_MAX
-
-
 @dataclass(frozen=True, slots=True)
 class RequiredFaults:
-    """The faults that a run must have contained, since it proves nothing without them.
-
-    Attributes:
-        kills: killed processes; a whole deployment counts once.
-        deployments: kills of the whole deployment.
-        others: least number of faults of each of these kinds.
-    """
+    """The faults without which a run proves nothing; a whole deployment counts as one kill."""
 
     kills: int = 0
     deployments: int = 0
@@ -83,59 +42,35 @@ class RequiredFaults:
 
 @dataclass(slots=True)
 class ChaosReport:
-    """A finished run.
+    """The result of a run.
 
     Attributes:
-        seed: of the plan.
-        replay: the command that repeats the plan.
         planned, done: number of steps.
-        faults: all injected faults.
-        placed_s: seconds during which orders were placed, outages included.
-        outcomes: number of orders by outcome, from all driver processes, and of those repeated or
-            cancelled on purpose.
+        placed_s: seconds during which orders were placed, including outages.
+        outcomes: orders by outcome, and those that were repeated or cancelled on purpose.
         starts: how often the driver was started.
-        terminal_s: from the last heal until no transaction was open; None: some still were.
-        checks: results of audits and checks, by name.
-        counts: other counts.
-        failures: other failures, for the user.
-        terminal_s_max: the limit of `terminal_s`.
+        terminal_s: from the last heal until no transaction was open; None if some still were.
+        failures: those that no check reports.
     """
 
     seed: int
     replay: str
     planned: int
-    done: int
     faults: Sequence[InjectedFault]
-    placed_s: float
-    outcomes: Mapping[str, int]
-    aborted_by_code: Mapping[str, int]
-    starts: int
-    terminal_s: float | None
-    checks: Mapping[str, Checked]
-    required: RequiredFaults
-    counts: Mapping[str, int] = field(default_factory=dict)
+    done: int = 0
+    placed_s: float = 0.0
+    outcomes: Mapping[str, int] = field(default_factory=dict)
+    aborted_by_code: Mapping[str, int] = field(default_factory=dict)
+    starts: int = 0
+    terminal_s: float | None = None
+    checks: dict[str, Checked] = field(default_factory=dict)
+    required: RequiredFaults = field(default_factory=RequiredFaults)
+    counts: dict[str, int] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
     terminal_s_max: float = TERMINAL_S_MAX
 
-    @classmethod
-    def of(cls, load: Load, result: CampaignResult, **more: Any) -> Self:
-        """Return the report of a run from its load and its result."""
-        return cls(
-            placed_s=result.placed_s,
-            outcomes=load.total(),
-            aborted_by_code=load.aborted_by_code(),
-            starts=load.starts,
-            terminal_s=result.terminal_s,
-            terminal_s_max=result.terminal_s_max,
-            checks=result.checks,
-            counts=result.counts,
-            failures=result.failures,
-            **more,
-        )
-
     @property
     def ok(self) -> bool:
-        """Return whether all checks are ok, all transactions ended in time, no fault is missing."""
         return not self.all_failures()
 
     @property
@@ -144,7 +79,6 @@ class ChaosReport:
         return self.outcomes.get("COMMITTED", 0) + self.outcomes.get("ABORTED", 0)
 
     def all_failures(self) -> list[str]:
-        """Return all failures as text."""
         found = list(self.failures)
         for name, check in self.checks.items():
             if not check.ok:
@@ -156,14 +90,10 @@ class ChaosReport:
                 f"the last transaction ended {self.terminal_s:.1f} s after the last fault; "
                 f"at most {self.terminal_s_max:.0f} s are allowed"
             )
-        hung = [
-            fault
-            for fault in self.faults
-            if fault.waited and not fault.missed and fault.took_ms is None
-        ]
         found += [
             f"step {fault.step}: no outcome followed {fault.kind} of {fault.actor}"
-            for fault in hung
+            for fault in self.faults
+            if fault.hung
         ]
         return found + self._missing_faults()
 
@@ -184,25 +114,18 @@ class ChaosReport:
         ]
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for `--json`."""
+        killed = [fault for fault in self.faults if fault.killed]
+        others = [fault for fault in self.faults if not fault.killed and not fault.missed]
         return {
             "ok": self.ok,
             "failures": self.all_failures(),
             "seed": self.seed,
             "replay": self.replay,
             "steps": {"planned": self.planned, "done": self.done},
-            "kills": sum(fault.killed for fault in self.faults),
-            "kills_by_role": dict(Counter(fault.role for fault in self.faults if fault.killed)),
-            "kills_by_kind": dict(
-                Counter(str(fault.kind) for fault in self.faults if fault.killed)
-            ),
-            "other_faults": dict(
-                Counter(
-                    str(fault.kind)
-                    for fault in self.faults
-                    if not fault.killed and not fault.missed
-                )
-            ),
+            "kills": len(killed),
+            "kills_by_role": dict(Counter(fault.role for fault in killed)),
+            "kills_by_kind": dict(Counter(str(fault.kind) for fault in killed)),
+            "other_faults": dict(Counter(str(fault.kind) for fault in others)),
             "missed": dict(Counter(str(fault.kind) for fault in self.faults if fault.missed)),
             "recovery_ms": {name: spread(values) for name, values in self.recoveries().items()},
             "restart_ms": {name: spread(values) for name, values in self.restarts().items()},
@@ -220,9 +143,7 @@ class ChaosReport:
     def recoveries(self) -> dict[str, list[float]]:
         """Return the ms from each kill of an actor to the first outcome that needed a successor.
 
-        Returns:
-            `all`, and of these: `one` for kills of a single actor, the same by role, and `together`
-            for several actors killed at once.
+        `all` splits into `together` and `one`, and `one` splits by role.
         """
         found: dict[str, list[float]] = {"all": [], "together": [], "one": []}
         for fault in self.faults:
@@ -233,24 +154,16 @@ class ChaosReport:
         return found
 
     def restarts(self) -> dict[str, list[float]]:
-        """Return the same for larger faults, by kind.
-
-        It includes the start of another driver, or the time until Ray gives a node up.
-        """
+        """Return the same by kind for larger faults, including the start of a driver or node."""
         by_kind: dict[str, list[float]] = {}
         for fault in self.faults:
-            if fault.took_ms is not None and fault.kind in LOSES_DRIVER | {
-                Kind.FAILOVER,
-                Kind.ZOMBIE,
-                Kind.PARTITION,
-            }:
+            if fault.took_ms is not None and fault.kind in LOSES_DRIVER | OUTSIDE:
                 by_kind.setdefault(str(fault.kind), []).append(fault.took_ms)
         return by_kind
 
     def render(self) -> RenderableType:
-        """Return tables for a terminal."""
         data = self.to_json()
-        parts: list[RenderableType] = [_kills(data), _times(data), _figures(data)]
+        parts: list[RenderableType] = [_kills(data), _times(data), _totals(data)]
         for name, check in self.checks.items():
             parts.append(f"{name} {'[green]ok[/green]' if check.ok else '[red]FAILED[/red]'}")
             parts += [f"  {escape(line)}" for line in _worst(check)]
@@ -292,12 +205,10 @@ def _kills(data: Mapping[str, Any]) -> Table:
     for name, number in sorted(data["kills_by_role"].items()):
         table.add_row(name, str(number))
     table.add_section()
-    for name, number in sorted(data["kills_by_kind"].items()):
-        table.add_row(f"by {name}", str(number))
-    for name, number in sorted(data["other_faults"].items()):
-        table.add_row(f"other: {name}", str(number))
-    for name, number in sorted(data["missed"].items()):
-        table.add_row(f"missed: {name}", str(number))
+    groups = {"kills_by_kind": "by", "other_faults": "other:", "missed": "missed:"}
+    for group, prefix in groups.items():
+        for name, number in sorted(data[group].items()):
+            table.add_row(f"{prefix} {name}", str(number))
     return table
 
 
@@ -306,117 +217,88 @@ def _times(data: Mapping[str, Any]) -> Table:
     for group in ("recovery_ms", "restart_ms"):
         for name, values in data[group].items():
             if values["n"]:
-                table.add_row(
-                    name,
-                    str(values["n"]),
-                    *(f"{values[part]:,.0f}" for part in ("median", "p99", "max")),
-                )
+                times = (f"{values[part]:,.0f}" for part in ("median", "p99", "max"))
+                table.add_row(name, str(values["n"]), *times)
         table.add_section()
     return table
 
 
-def _figures(data: Mapping[str, Any]) -> Table:
-    table = Table("what", "value")
-    table.add_row(
-        "orders with an outcome",
-        f"{data['orders']:,} ({data['orders_per_s']:,}/s over {data['placed_s']:,} s)",
-    )
-    table.add_row(
-        "outcomes", "  ".join(f"{name} {number:,}" for name, number in sorted(data["told"].items()))
-    )
-    table.add_row(
-        "aborts",
-        "  ".join(f"{code} {number:,}" for code, number in data["aborted_by_code"].items()),
-    )
-    ended = (
-        "never" if data["terminal_s"] is None else f"{data['terminal_s']} s after the last fault"
-    )
-    table.add_row("all transactions ended", ended)
-    table.add_row("steps", f"{data['steps']['done']} of {data['steps']['planned']}")
-    table.add_row(
-        "counted",
-        "  ".join(
-            f"{name.replace('_', ' ')} {number:,}" for name, number in data["counted"].items()
+def _totals(data: Mapping[str, Any]) -> Table:
+    def listed(counts: Iterable[tuple[str, int]]) -> str:
+        return "  ".join(f"{name} {number:,}" for name, number in counts)
+
+    rate, terminal_s = f"{data['orders_per_s']:,}/s over {data['placed_s']:,} s", data["terminal_s"]
+    rows = {
+        "orders with an outcome": f"{data['orders']:,} ({rate})",
+        "outcomes": listed(sorted(data["told"].items())),
+        "aborts": listed(data["aborted_by_code"].items()),
+        "all transactions ended": (
+            "never" if terminal_s is None else f"{terminal_s} s after the last fault"
         ),
-    )
-    table.add_row("starts of the driver", str(data["driver_lives"]))
+        "steps": f"{data['steps']['done']} of {data['steps']['planned']}",
+        "counted": listed(data["counted"].items()).replace("_", " "),
+        "starts of the driver": str(data["driver_lives"]),
+    }
+    table = Table("what", "value")
+    for row in rows.items():
+        table.add_row(*row)
     return table
 
 
-SHOWN = 12
-
-
 class ChaosView:
-    """A context manager.
+    """Shows the faults as they happen: in a live table on a terminal, or else line by line."""
 
-    Args:
-        console: shows the faults; one that writes to stderr.
-        steps: number of steps.
-        load: load whose progress is shown.
-    """
+    _SHOWN = 12
 
     def __init__(self, console: Console, steps: int, load: LoadProcess | None) -> None:
+        self.faults: list[InjectedFault] = []
         self._console, self._steps, self._load = console, steps, load
         self._began_s = time.monotonic()
-        self._recent: deque[InjectedFault] = deque(maxlen=SHOWN)
-        self._kills: Counter[str] = Counter()
         self._number, self._doing = 0, ""
-        self._seen: set[int] = set()
-        self._lock = threading.Lock()
         self._live = Live(
             get_renderable=self._render, console=console, refresh_per_second=4, transient=True
         )
 
     def __enter__(self) -> Self:
+        self._began_s = time.monotonic()
         if self._console.is_terminal:
             self._live.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
-        if self._console.is_terminal:
-            self._live.stop()
+    def __exit__(self, *_: object) -> None:
+        self._live.stop()
 
     def begin(self, number: int, doing: str) -> None:
-        """Show the current step."""
         self._number, self._doing = number, doing
 
     def say(self, text: str) -> None:
-        """Print a line."""
-        self._console.print(
-            f"{self._elapsed():7.1f} s  {text}", highlight=False, soft_wrap=True, markup=False
-        )
+        line = f"{time.monotonic() - self._began_s:7.1f} s  {text}"
+        self._console.print(line, highlight=False, soft_wrap=True, markup=False)
 
-    def tell(self, fault: InjectedFault) -> None:
-        """Show a fault: the first call is its start, the second its recovery."""
-        with self._lock:
-            if id(fault) not in self._seen:
-                self._seen.add(id(fault))
-                self._recent.append(fault)
-                self._kills[fault.role] += fault.killed
-                return
-        if not self._console.is_terminal:
-            self.say(f"{fault.step:3d} of {self._steps}  {_words(fault)}")
-
-    def _elapsed(self) -> float:
-        return time.monotonic() - self._began_s
+    def show(self, fault: InjectedFault) -> None:
+        """Show a fault: the first call is its start, and the second its recovery."""
+        if fault not in self.faults:
+            self.faults.append(fault)
+        elif not self._console.is_terminal:
+            took = "no outcome followed"
+            if fault.took_ms is not None:
+                took = f"first outcome after {fault.took_ms:,.0f} ms"
+            result = f"{fault.kind} of {fault.actor}: {'missed' if fault.missed else took}"
+            self.say(f"{fault.step:3d} of {self._steps}  {result}")
 
     def _render(self) -> RenderableType:
-        with self._lock:
-            recent, kills = list(self._recent), dict(self._kills)
+        faults = list(self.faults)
         table = Table("step", "fault", "process", "first outcome after", expand=False)
-        for fault in recent:
+        for fault in faults[-self._SHOWN :]:
             took = "" if fault.took_ms is None else f"{fault.took_ms:,.0f} ms"
             table.add_row(
                 str(fault.step), str(fault.kind), fault.actor, "missed" if fault.missed else took
             )
-        step = f"step {self._number} of {self._steps}: {self._doing}"
-        counts = ", ".join(f"{role} {number}" for role, number in sorted(kills.items()) if number)
-        return Group(table, f"{self._elapsed():.0f} s  {step}", f"killed: {counts}", self._orders())
+        elapsed_s = time.monotonic() - self._began_s
+        step = f"{elapsed_s:.0f} s  step {self._number} of {self._steps}: {self._doing}"
+        kills = Counter(fault.role for fault in faults if fault.killed)
+        counts = ", ".join(f"{role} {number}" for role, number in sorted(kills.items()))
+        return Group(table, step, f"killed: {counts}", self._orders())
 
     def _orders(self) -> str:
         if self._load is None:
@@ -426,14 +308,3 @@ class ChaosView:
             f"orders: {outcomes['COMMITTED']:,} committed, {outcomes['ABORTED']:,} aborted, "
             f"{self._load.progress.in_flight:,} in flight"
         )
-
-
-def _words(fault: InjectedFault) -> str:
-    if fault.missed:
-        return f"{fault.kind} of {fault.actor}: missed"
-    took = (
-        "no outcome followed"
-        if fault.took_ms is None
-        else f"first outcome after {fault.took_ms:,.0f} ms"
-    )
-    return f"{fault.kind} of {fault.actor}: {took}"

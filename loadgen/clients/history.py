@@ -31,6 +31,7 @@ import msgspec
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, Outcome
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 
 HISTORY_SCHEMA = 1
@@ -383,8 +384,11 @@ class RecordedClient:
     """A driver's `Port` that records every request and its outcome in the history."""
 
     def __init__(self, client: Client, history: HistoryWriter) -> None:
-        self.deployment, self.history = client.deployment, history
-        self._client = client
+        self._client, self.history = client, history
+
+    @property
+    def deployment(self) -> Deployment:
+        return self._client.deployment
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
         asked = (

@@ -9,8 +9,9 @@ from typer.testing import CliRunner
 
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
+from raytx.loadgen.chaos.campaign import ChaosOptions
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
-from raytx.loadgen.chaos.planned_faults import ChaosOptions
+from raytx.loadgen.chaos.faults import possible_kinds
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.console.security import Access
@@ -130,4 +131,5 @@ def test_chaos_refuses_what_it_cannot_do_to_a_database(postgres_url, words, text
 
 
 def test_chaos_leaves_faults_of_files_out(postgres_url):
-    assert ChaosOptions(app="", data=place_at(postgres_url).path).kinds() == USUAL - DISK_KINDS
+    options = ChaosOptions(app="", data=place_at(postgres_url).path)
+    assert possible_kinds(options) == USUAL - DISK_KINDS

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from raytx.loadgen.chaos.disk_faults import full_disk, injected, small_disk, wait_end
 from raytx.loadgen.chaos.fault_plan import Kind, Step
-from raytx.loadgen.chaos.find_processes import Targets, send
-from raytx.loadgen.chaos.inject import FaultInjector, await_recoveries
-from raytx.loadgen.chaos.namespaces import Drop, network
+from raytx.loadgen.chaos.find_processes import Targets, send, wait_end
+from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
+from raytx.loadgen.chaos.ray_cluster import Drop, Network
+from raytx.loadgen.chaos.recovery_times import await_recoveries
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.processes import identify, is_alive
 
@@ -76,7 +76,7 @@ class Load:
         return 0
 
     def kill(self):
-        return identify(os.getpid())
+        return True
 
     def start(self):
         self.lives += 1
@@ -202,7 +202,7 @@ def test_a_disk_is_full_and_has_room_again():
 
 
 def test_a_disk_that_was_not_made_for_it_is_not_filled(monkeypatch, tmp_path):
-    monkeypatch.setattr("raytx.loadgen.chaos.disk_faults.FULL_BYTES_MAX", 1)
+    monkeypatch.setattr("raytx.loadgen.chaos.inject.FULL_BYTES_MAX", 1)
     with pytest.raises(DefiniteError, match="not filled"), full_disk(tmp_path):
         pass
     assert list(tmp_path.iterdir()) == []
@@ -219,7 +219,7 @@ def test_packets_are_dropped_one_way_or_both_ways():
         "import socket, sys; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)\n"
         "s.sendto(sys.argv[2].encode(), (sys.argv[1], 9000))"
     )
-    with network(f"rtt{os.getpid() % 10_000}", 2) as net:
+    with Network(f"rtt{os.getpid() % 10_000}", 2) as net:
         heard = []
         for here, there in ((0, 1), (1, 0)):
             listener = [*net.command(there), sys.executable, "-c", listen]

@@ -7,25 +7,28 @@ from collections import Counter
 
 import pytest
 
-from raytx.loadgen.chaos.command import choose
+from raytx.loadgen.chaos.campaign import ChaosOptions
 from raytx.loadgen.chaos.during_load import PlanText
-from raytx.loadgen.chaos.failovers import FailoverOptions
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, Kind
-from raytx.loadgen.chaos.killed_nodes import NodeOptions
-from raytx.loadgen.chaos.load_process import OutcomeCounts
-from raytx.loadgen.chaos.load_worker import (
+from raytx.loadgen.chaos.faults import (
+    Failovers,
+    KilledNodes,
+    Partitions,
+    PlannedFaults,
+    Zombies,
+    choose_fault,
+)
+from raytx.loadgen.chaos.load_process import (
     CANCELLED_ONE_IN,
     PROBES,
     TWICE_ONE_IN,
     ChaosClient,
     EndlessFeed,
+    OutcomeCounts,
     Probes,
     make_workload,
     scarce_seed_inputs,
 )
-from raytx.loadgen.chaos.lost_nodes import ZombieOptions
-from raytx.loadgen.chaos.network_partitions import PartitionOptions
-from raytx.loadgen.chaos.planned_faults import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import RecoveryTimer
 from raytx.loadgen.clients.history import Answer as Heard
 from raytx.loadgen.clients.history import Call, HistoryWriter, read_history
@@ -171,7 +174,9 @@ def test_a_plan_that_cannot_be_read_is_refused(text):
         PlanText.parse(text)
 
 
+SHOP = "raytx.actors.shop:app"
 ASKED = {
+    "app": SHOP,
     "minutes": 1.0,
     "faults": None,
     "disk_mb": None,
@@ -190,19 +195,19 @@ ASKED = {
 @pytest.mark.parametrize(
     ("more", "kind"),
     [
-        ({"faults": "kill,all", "rpc_percent": 2}, ChaosOptions),
-        ({"transport": Transport.RAY}, ChaosOptions),
-        ({"zombies": 20}, ZombieOptions),
-        ({"zombies": 20, "transport": Transport.RAY}, ZombieOptions),
-        ({"partitions": 4}, PartitionOptions),
-        ({"failovers": 4, "lag_ms": 50}, FailoverOptions),
-        ({"nodes": 4, "minutes": 2}, NodeOptions),
+        ({"faults": "kill,all", "rpc_percent": 2}, PlannedFaults),
+        ({"transport": Transport.RAY}, PlannedFaults),
+        ({"zombies": 20}, Zombies),
+        ({"zombies": 20, "transport": Transport.RAY}, Zombies),
+        ({"partitions": 4}, Partitions),
+        ({"failovers": 4, "lag_ms": 50}, Failovers),
+        ({"nodes": 4, "minutes": 2}, KilledNodes),
     ],
 )
 def test_a_run_tells_the_command_that_repeats_it(more, kind):
-    chosen = choose("app", **ASKED | more).args[0]
+    chosen = choose_fault(ChaosOptions(**ASKED | more))
     assert isinstance(chosen, kind)
-    words = chosen.replay().split()
+    words = chosen.options.replay().split()
     options = dict(zip(words[2::2], words[3::2], strict=True))
     assert (
         options["--app"],
@@ -210,7 +215,7 @@ def test_a_run_tells_the_command_that_repeats_it(more, kind):
         options["--shards"],
         options["--concurrency"],
         options["--lines"],
-    ) == ("app", "9", "3", "64", "1-2")
+    ) == (SHOP, "9", "3", "64", "1-2")
     for name, value in more.items():
         told = options["--" + name.replace("_", "-")]
         assert sorted(told.split(",")) == sorted(str(value).split(","))
@@ -227,13 +232,13 @@ def test_a_run_tells_the_command_that_repeats_it(more, kind):
 )
 def test_options_that_do_not_go_together_are_refused(more):
     with pytest.raises(DefiniteError, match=r"exclude|separate runs"):
-        choose("app", **ASKED | more)
+        choose_fault(ChaosOptions(**ASKED | more))
 
 
 def test_failing_calls_are_asked_for_in_the_environment():
     calm, failing = (
-        ChaosOptions(app="").environment(),
-        ChaosOptions(app="", rpc_percent=3).environment(),
+        PlannedFaults(ChaosOptions(app=SHOP)).environment(),
+        PlannedFaults(ChaosOptions(app=SHOP, rpc_percent=3)).environment(),
     )
     assert "RAY_testing_rpc_failure" not in calm
     assert '"req_failure_prob": 3' in failing["RAY_testing_rpc_failure"]

@@ -7,11 +7,10 @@ from dataclasses import replace
 import pytest
 
 from raytx.actors.shop import with_providers
-from raytx.loadgen.chaos.campaign import terminal_s_max
-from raytx.loadgen.chaos.fault_plan import Kind, make_plan
-from raytx.loadgen.chaos.inject import InjectedFault
-from raytx.loadgen.chaos.planned_faults import ChaosOptions
-from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
+from raytx.loadgen.chaos.campaign import ChaosOptions, terminal_s_max
+from raytx.loadgen.chaos.fault_plan import Kind
+from raytx.loadgen.chaos.faults import PlannedFaults, possible_kinds
+from raytx.loadgen.chaos.recovery_times import InjectedFault, Kill, RecoveryTimer
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults, spread
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.errors import DefiniteError
@@ -84,20 +83,17 @@ def test_a_run_that_is_not_good(change, why):
 
 
 def test_what_a_run_must_have_contained():
-    ten = ChaosOptions(app="", minutes=10)
-    plan = make_plan(1, 600, ["log", "payment"])
-    assert ten.required(plan) == RequiredFaults(kills=150, deployments=5)
-    assert ten.limits().commits_min == 10_000
-    assert (
-        ChaosOptions(app="", minutes=10, faults=frozenset({Kind.ALL})).required(plan).deployments
-        == 3
-    )
+    options = ChaosOptions(app="raytx.actors.shop:app", minutes=10)
+    usual = PlannedFaults(options)
+    assert usual.required == RequiredFaults(kills=150, deployments=5)
+    assert usual.limits.commits_min == 10_000
+    assert PlannedFaults(replace(options, faults="all")).required.deployments == 3
 
 
 def test_faults_that_cannot_be_had_are_refused():
     with pytest.raises(DefiniteError, match="--disk-mb"):
-        ChaosOptions(app="", faults=frozenset({Kind.FULL_DISK})).kinds()
-    assert Kind.FULL_DISK in ChaosOptions(app="", disk_mb=128).kinds()
+        possible_kinds(ChaosOptions(app="", faults="full-disk"))
+    assert Kind.FULL_DISK in possible_kinds(ChaosOptions(app="", disk_mb=128))
 
 
 def test_spread():

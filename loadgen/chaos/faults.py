@@ -1,0 +1,552 @@
+"""The kinds of chaos runs: planned faults, failovers, killed nodes, zombies and partitions."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from functools import cached_property, partial
+from pathlib import Path
+
+import ray.util
+
+from raytx.loadgen.chaos.campaign import ROUND_S, ChaosOptions, CliDeployment, Fault
+from raytx.loadgen.chaos.fault_plan import (
+    DISK_KINDS,
+    PLANNED,
+    USUAL,
+    Kind,
+    make_plan,
+    parse_kinds,
+    refuse_file_faults,
+)
+from raytx.loadgen.chaos.find_processes import send, wait_end
+from raytx.loadgen.chaos.inject import FaultInjector, has_strace
+from raytx.loadgen.chaos.ray_cluster import (
+    SHARD,
+    STORE,
+    Drop,
+    MachineCluster,
+    Network,
+    RayCluster,
+    RayNode,
+)
+from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, is_waited_for
+from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
+from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
+from raytx.loadgen.checker.thresholds import Limits
+from raytx.loadgen.clients.history import History
+from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.deploy.record import POLL_S
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.processes import ProcessId, is_alive
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.reader import LogReader
+
+
+def choose_fault(options: ChaosOptions) -> Fault:
+    """Return the run that the options ask for, or raise E_INVALID_INPUT if they conflict."""
+    if conflict := _conflict(options):
+        raise DefiniteError(ErrorCode.INVALID_INPUT, conflict)
+    if options.failovers:
+        return Failovers(options, options.failovers)
+    if options.nodes:
+        return KilledNodes(options, max(round(options.minutes * 60 / ROUND_S), 1))
+    if options.zombies:
+        return Zombies(options, options.zombies)
+    if options.partitions:
+        return Partitions(options, options.partitions)
+    return PlannedFaults(options)
+
+
+def _conflict(options: ChaosOptions) -> str:
+    planned = options.faults or options.disk_mb or options.rpc_percent
+    loses_nodes = options.zombies or options.partitions
+    if options.lag_ms and not options.failovers:
+        return "--lag-ms needs --failovers"
+    if (options.failovers and options.nodes) or (
+        (options.failovers or options.nodes) and (options.data or planned or loses_nodes)
+    ):
+        return (
+            f"--{'nodes' if options.nodes else 'failovers'} is a separate run on servers of its "
+            "own: drop --data and the options for other faults"
+        )
+    if options.zombies and options.partitions:
+        return "--zombies and --partitions are separate runs: drop one of them"
+    if loses_nodes and planned:
+        return "--faults, --disk-mb and --rpc-percent exclude --zombies and --partitions"
+    return ""
+
+
+class PlannedFaults(Fault):
+    """`--minutes`: a plan of faults of processes and disks, as far as it fits into the time."""
+
+    KILLS_PER_MINUTE = 15
+    DEPLOYMENTS_PER_MINUTE = 0.5
+    COMMITS_PER_MINUTE = 1_000
+    # Aborts, and orders that are submitted several times
+    RARE_PER_MINUTE = 10
+    # Ray's name for a call of an actor
+    _PUSH_TASK = "CoreWorkerService.grpc_client.PushTask"
+
+    def __init__(self, options: ChaosOptions) -> None:
+        minutes, kinds = options.minutes, possible_kinds(options)
+        shards = [f"shard-{index}" for index in range(options.shards)]
+        actors = ["log", *load_app(options.app).by_service, *shards]
+        self._plan = make_plan(options.seed, minutes * 60, actors, kinds)
+        super().__init__(options, len(self._plan.steps))
+        self.seconds = minutes * 60
+        commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
+        # With a choice of faults, the head may be down most of the time
+        self.required = RequiredFaults(deployments=self._plan.kinds()[Kind.ALL] // 2)
+        if kinds >= USUAL - DISK_KINDS:
+            commits = round(self.COMMITS_PER_MINUTE * minutes)
+            self.required = RequiredFaults(
+                round(self.KILLS_PER_MINUTE * minutes), int(self.DEPLOYMENTS_PER_MINUTE * minutes)
+            )
+        self.limits = Limits(commits_min=commits, aborts_min=few, duplicates_min=few)
+
+    def describe(self) -> str:
+        return str(self._plan)
+
+    def environment(self) -> Mapping[str, str]:
+        """Return an environment in which Ray loses `rpc_percent` of its requests and replies."""
+        if not (percent := self.options.rpc_percent):
+            return os.environ
+        failure = {"num_failures": 10**6, "req_failure_prob": percent, "resp_failure_prob": percent}
+        return os.environ | {"RAY_testing_rpc_failure": json.dumps({self._PUSH_TASK: failure})}
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        app, settings = self.options.app, self.options.settings()
+        deployed = CliDeployment(data, app, settings, environment=self.environment())
+        return stack.enter_context(deployed)
+
+    def inject(self, number: int) -> None:
+        step = self._plan.steps[number - 1]
+        self.campaign.view.begin(number, str(step))
+        self._injector.inject(step)
+
+    def is_over(self) -> bool:
+        return time.monotonic() > self.campaign.began_s + self.seconds
+
+    def heal(self) -> None:
+        self._injector.heal()
+        # Only a restart makes Ray stop losing calls, and a run that has failed needs none
+        if self.options.rpc_percent and sys.exception() is None:
+            load, deployed = self.campaign.load, self.campaign.deployed
+            load.kill()
+            deployed.down()
+            deployed.environment = load.environment = os.environ
+            deployed.up()
+            load.start()
+
+    def verify(self, report: ChaosReport) -> None:
+        report.required = self.required
+        if self.options.rpc_percent:
+            report.counts["calls_lost"] = sum(
+                path.read_text(errors="replace").count('"event":"service_lost"')
+                for path in self.campaign.targets.place.path.glob("logs/shard-*.jsonl")
+            )
+            if not report.counts["calls_lost"]:
+                report.failures.append("no lost call was noticed")
+
+    @cached_property
+    def _injector(self) -> FaultInjector:
+        campaign = self.campaign
+        return FaultInjector(campaign.targets, campaign.load, campaign.deployed.up, campaign.record)
+
+
+def possible_kinds(options: ChaosOptions) -> frozenset[Kind]:
+    """Return the faults to plan with; raise if one that was asked for is impossible here."""
+    named = parse_kinds(options.faults, PLANNED)
+    full_disk = {Kind.FULL_DISK} if options.disk_mb else set()
+    kinds = named or USUAL | full_disk
+    if options.data is not None and place_at(options.data).is_shared:
+        refuse_file_faults([*(named or ()), *full_disk])
+        return kinds - DISK_KINDS
+    if Kind.FULL_DISK in kinds and not options.disk_mb:
+        message = "full-disk needs a small file system: give --disk-mb 512"
+        raise DefiniteError(ErrorCode.CONFIG, message)
+    if named and kinds & DISK_KINDS and not has_strace():
+        message = "strace is not installed: install it, or drop the faults that need it"
+        raise DefiniteError(ErrorCode.CONFIG, message)
+    return kinds if has_strace() else kinds - DISK_KINDS
+
+
+class Failovers(Fault):
+    """`--failovers`: the primary of PostgreSQL crashes in every round.
+
+    The other server becomes a standby and catches up. Then the primary sends it nothing for a
+    while and crashes, and the standby is promoted. A synchronous standby must lose nothing. One
+    that lags loses outcomes, and the deployment must report how many.
+    """
+
+    # How long commits wait for a synchronous standby before the crash
+    _HELD_MS = (0, 500)
+    _OPERATOR_POLL_S = 0.25
+
+    def describe(self) -> str:
+        lag_ms = self.options.lag_ms
+        kind = f"lags by {lag_ms} ms" if lag_ms else "is synchronous"
+        return f"{self.rounds} failovers to a standby that {kind}"
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
+        self._failovers: list[Failover] = []
+        # No server reads its disk again after its crash
+        self._primary = stack.enter_context(PostgresServer(fsync="off", wal_keep_size="128MB"))
+        self._standby = stack.enter_context(PostgresServer(empty=True))
+        location = _temporary_location(url_of_all(self._primary, self._standby), stack)
+        deployed = CliDeployment(location, self.options.app, self.options.settings())
+        stack.enter_context(deployed)
+        if self.options.lag_ms:
+            done, pool = threading.Event(), stack.enter_context(ThreadPoolExecutor(1))
+            stack.callback(pool.submit(self._cancel_parked, deployed, done).result)
+            stack.callback(done.set)
+        return deployed
+
+    def inject(self, number: int) -> None:
+        primary, standby, lag_ms = self._primary, self._standby, self.options.lag_ms
+        self.campaign.view.begin(number, "the primary crashes, and its standby is promoted")
+        standby.follow(primary, synchronous=not lag_ms)
+        safe_ms = time.time_ns() // 1_000_000
+        standby.catch_up(primary)
+        primary.hold_replication()
+        time.sleep((lag_ms or self.draw.randint(*self._HELD_MS)) / 1_000)
+        primary.stop()
+        self._failovers.append(Failover(safe_ms, time.time_ns() // 1_000_000))
+        fault = InjectedFault(number, Kind.FAILOVER, "database", time.monotonic_ns())
+        self.campaign.record(fault)
+        standby.promote()
+        self.campaign.await_recoveries([fault])
+        self._primary, self._standby = standby, primary
+
+    def amend(self, history: History) -> None:
+        place = self.campaign.deployed.place
+        with closing(LogReader(place.read_log())) as log:
+            decided_ms = {
+                one.record.transaction: one.at_ms
+                for one in log.records()
+                if isinstance(one.record, Decided)
+            }
+        self._compared = settle_losses(history, decided_ms, self._failovers, place.losses())
+
+    def verify(self, report: ChaosReport) -> None:
+        report.required = RequiredFaults(others={Kind.FAILOVER: self.rounds})
+        for number, (lost, reported, problem) in enumerate(self._compared, 1):
+            line = f"failover {number}: callers lost {lost} outcomes, {reported} reported"
+            self.campaign.view.say(line)
+            report.failures += [f"failover {number}: {problem}"] if problem else []
+        report.counts["outcomes_lost"] = lost = sum(one.lost for one in self._compared)
+        report.counts["decisions_reported_lost"] = sum(one.reported for one in self._compared)
+        if self.options.lag_ms and not lost:
+            report.failures.append("no outcome was lost, so the run proves nothing: raise --lag-ms")
+        if not self.options.lag_ms and (lost or self.campaign.deployed.place.losses()):
+            report.failures.append("commits were lost although the standby was synchronous")
+
+    def _cancel_parked(self, deployed: CliDeployment, done: threading.Event) -> None:
+        """Cancel the transactions that a failover parks: the load waits for their outcomes."""
+        code = ErrorCode.FAILOVER
+        while not done.wait(self._OPERATOR_POLL_S):
+            # The database is unavailable during a failover
+            with suppress(RaytxError, StoreError):
+                with closing(LogReader(deployed.place.read_log())) as log:
+                    parked = log.find(TransactionQuery(parked=True, code=code, limit=1))
+                if parked:
+                    deployed.raytx("cancel", "--parked", "--code", code, "--yes", "--who", "chaos")
+
+
+class KilledNodes(Fault):
+    """`--nodes`: whole nodes of a Ray cluster are killed, including the head.
+
+    Each node is a simulated machine, and PostgreSQL runs beside them. Two nodes have a supervisor.
+    The load runs outside all nodes and is never restarted. As in Kubernetes, a killed node starts
+    again at its address with an empty disk. The GCS keeps nothing.
+    """
+
+    # In the order in which they are killed
+    WORKER, SUPERVISOR, HEAD = KINDS = ("worker node", "supervisor's node", "head node")
+    SUPERVISORS = 2
+
+    def describe(self) -> str:
+        return f"{self.rounds} kills among {self.options.nodes} nodes, one every {ROUND_S:.0f} s"
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
+        options, self._actors_killed = self.options, 0
+        assert options.nodes is not None
+        location = _temporary_location(stack.enter_context(PostgresServer()).url, stack)
+        self._cluster = cluster = stack.enter_context(MachineCluster(options.nodes))
+        self._deploy = partial(
+            CliDeployment, location, options.app, options.settings(), address=cluster.address
+        )
+        for ip in cluster.workers:
+            self._supervise(ip)
+        self._deployment = attach(location)
+        return self._deploy()
+
+    def inject(self, number: int) -> None:
+        campaign, kind = self.campaign, self.KINDS[(number - 1) % len(self.KINDS)]
+        ip, actors = self._choose(kind)
+        for process in self._cluster.nodes[ip].processes():
+            campaign.measure_memory(ip, process.pid)
+        self._actors_killed += len(actors)
+        campaign.view.begin(number, f"the {kind} is killed")
+        campaign.view.say(f"killing {ip}, the {kind}, with {', '.join(actors) or 'no actor'}")
+        is_idle = kind != self.HEAD and not any(map(is_waited_for, actors))
+        name = f"{kind} that no order needs" if is_idle else kind
+        fault = InjectedFault(number, Kind.NODE, name, time.monotonic_ns())
+        self._cluster.kill(ip)
+        dead_ns = time.monotonic_ns()
+        campaign.record(fault)
+        with ThreadPoolExecutor(1) as starting:
+            restarted = starting.submit(self._restart, ip)
+            # The old run may serve for a while without its head, which is no recovery
+            until_s = time.monotonic() + OUTCOME_S_MAX
+            while kind == self.HEAD and self._deployment.serves() and time.monotonic() < until_s:
+                time.sleep(POLL_S)
+            if (took_ms := self._took_ms(dead_ns)) is not None:
+                fault.took_ms = took_ms + (dead_ns - fault.at_ns) / 1e6
+            campaign.record(fault)
+            restarted.result()
+        # The load runs until the next kill is due
+        time.sleep(max(campaign.began_s + number * ROUND_S - time.monotonic(), 0))
+
+    def verify(self, report: ChaosReport) -> None:
+        report.required = RequiredFaults(others={Kind.NODE: self.rounds})
+        report.counts["actors_killed"] = self._actors_killed
+        if self._actors_killed < self.rounds:
+            report.failures.append(f"the killed nodes had only {self._actors_killed} actors")
+
+    def _choose(self, kind: str) -> tuple[str, list[str]]:
+        actors: dict[str, list[str]] = defaultdict(list)
+        for status in self._deployment.statuses():
+            actors[status["node"]].append(status["name"].removeprefix("service-"))
+        supervisor = self._deployment.record.host
+        others = (ip for ip in self._cluster.workers if ip != supervisor)
+        fullest = max(others, key=lambda ip: len(actors[ip]))
+        nodes = {self.WORKER: fullest, self.SUPERVISOR: supervisor, self.HEAD: self._cluster.head}
+        return nodes[kind], actors[nodes[kind]]
+
+    def _restart(self, ip: str) -> None:
+        self._cluster.boot(ip)
+        self._supervise(ip)
+
+    def _supervise(self, ip: str) -> None:
+        cluster = self._cluster
+        if ip in cluster.workers[: self.SUPERVISORS]:
+            command = cluster.machines[ip].command()
+            self._deploy(environment=cluster.environment, command=command).up()
+
+    def _took_ms(self, at_ns: int) -> float | None:
+        """Return the time until a new order has committed and every shard has answered one."""
+        load, actors = self.campaign.load, self.campaign.targets.actors()
+        numbers = [load.watch_recovery(actor, at_ns) for actor in actors if is_waited_for(actor)]
+        longest_ms = 0.0
+        for number in numbers:
+            if (took_ms := load.took_ms(number, OUTCOME_S_MAX)) is None:
+                return None
+            longest_ms = max(longest_ms, took_ms)
+        return longest_ms
+
+
+def _temporary_location(url: str, stack: ExitStack) -> Path:
+    """Return the local directory of a temporary database; `stack` removes it."""
+    path = place_at(url).path
+    stack.callback(shutil.rmtree, path, ignore_errors=True)
+    return path
+
+
+class _LostNodes(Fault):
+    """A run in which Ray loses contact with a node whose actors keep running."""
+
+    _SUCCESSOR_S_MAX = 60.0
+    _cluster: RayCluster
+    _counts: dict[str, int]
+
+    def _deploy(self, data: Path, command: Sequence[str] = ()) -> CliDeployment:
+        return CliDeployment(
+            data,
+            self.options.app,
+            self.options.settings(store_resource=STORE, shard_resource=SHARD),
+            address=self._cluster.address,
+            environment=self._cluster.environment,
+            command=command,
+        )
+
+    def _fullest(self, nodes: Sequence[RayNode]) -> tuple[RayNode, dict[str, ProcessId]]:
+        """Return the node with the most shards, then the most actors, and its actors."""
+        running = self.campaign.targets.running()
+        placed = [
+            (node, {actor: process for actor, process in running.items() if node.hosts(process)})
+            for node in nodes
+        ]
+        return max(placed, key=lambda one: (sum(map(_is_shard, one[1])), len(one[1])))
+
+    def _await_successors(self, actors: Mapping[str, ProcessId]) -> list[str]:
+        """Wait until Ray has started the actors elsewhere; return those that ran twice then."""
+        successors = self.campaign.targets.successors(actors, self._SUCCESSOR_S_MAX)
+        return [actor for actor, _ in successors if is_alive(actors[actor])]
+
+    def _say_counts(self) -> None:
+        counts = (f"{name.replace('_', ' ')} {number}" for name, number in self._counts.items())
+        self.campaign.view.say(", ".join(counts))
+
+
+class Zombies(_LostNodes):
+    """`--zombies`: the raylet of the fullest node is stopped, and Ray gives the node up.
+
+    Ray starts the node's actors elsewhere while the old ones still run. The new log and services
+    end the old ones when they take over their databases; the old shards are zombies. In every other
+    round the shards are stopped too, and resume after their successors serve, with the messages
+    that they were about to send. Then the raylet resumes, learns that its node is dead, and is
+    replaced.
+    """
+
+    _ADDRESSES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
+    # How long a zombie may send messages while its successor serves
+    _ZOMBIE_MS = (500, 2_500)
+    _EXIT_S_MAX = 20.0
+
+    def describe(self) -> str:
+        return f"{self.rounds} nodes lost while their actors keep running"
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        self._counts = dict.fromkeys(
+            ("zombie_shards", "zombie_stores", "zombies_left_by_themselves", "nodes_lost"), 0
+        )
+        self._stopped: list[ProcessId] = []
+        self._replacing: Future[RayNode] | None = None
+        self._cluster = stack.enter_context(RayCluster())
+        self._starting = stack.enter_context(ThreadPoolExecutor(1))
+        # A node for the drivers: Ray looks for theirs by the machine's address
+        self._cluster.start(ray.util.get_node_ip_address())
+        self._alive = [self._cluster.start(ip, (STORE, SHARD)) for ip in self._ADDRESSES]
+        return stack.enter_context(self._deploy(data))
+
+    def inject(self, number: int) -> None:
+        campaign, counts = self.campaign, self._counts
+        campaign.view.begin(number, "a node is lost, and its actors keep running")
+        node, actors = self._fullest(self._alive)
+        at_ns = time.monotonic_ns()
+        frozen = [actors[actor] for actor in actors if _is_shard(actor) and number % 2 == 0]
+        self._stopped = [node.raylet, *frozen]
+        for process in self._stopped:
+            send(process, signal.SIGSTOP)
+        faults = [
+            InjectedFault(number, Kind.ZOMBIE, actor, at_ns, waited=is_waited_for(actor))
+            for actor in actors
+        ]
+        campaign.record(*faults)
+        zombies = self._await_successors(actors)
+        campaign.await_recoveries(faults)
+        for process in frozen:
+            send(process, signal.SIGCONT)
+        time.sleep(self.draw.randint(*self._ZOMBIE_MS) / 1_000)
+        for actor in zombies:
+            counts["zombie_shards" if _is_shard(actor) else "zombie_stores"] += 1
+            if _is_shard(actor) and campaign.targets.has_logged(actor, actors[actor], "superseded"):
+                counts["zombies_left_by_themselves"] += 1
+        self.heal()
+        wait_end(node.raylet, self._EXIT_S_MAX)
+        self._alive.remove(node)
+        self._cluster.end(node.ip)
+        counts["nodes_lost"] += 1
+        self._replacing = self._starting.submit(self._cluster.start, node.ip, (STORE, SHARD))
+        self._say_counts()
+
+    def heal(self) -> None:
+        try:
+            if self._replacing is not None:
+                self._alive.append(self._replacing.result())
+        finally:
+            self._replacing = None
+            while self._stopped:
+                send(self._stopped.pop(), signal.SIGCONT)
+
+    def verify(self, report: ChaosReport) -> None:
+        report.required = RequiredFaults(others={Kind.ZOMBIE: self.rounds})
+        report.counts |= self._counts
+        if (zombies := self._counts["zombie_shards"]) < self.rounds:
+            report.failures.append(f"only {zombies} shards kept running while a successor served")
+
+
+class Partitions(_LostNodes):
+    """`--partitions`: the node with the most shards is cut off, in one direction or both.
+
+    Each node has a network namespace. The head runs log, services, supervisor and driver; the
+    shards run on two other nodes. During a short partition Ray notices nothing, and calls hang.
+    During a long one Ray gives the node up and starts its shards on the other node. Then packets
+    flow again, and the old shards compete with their successors.
+    """
+
+    _HOLD_MS = (300, 1_500)
+    # How long a node that Ray has given up may take to exit once it is reachable
+    _EXIT_S_MAX = 10.0
+    # The namespaces of the nodes
+    _HEAD, _OTHERS = 0, (1, 2)
+
+    def describe(self) -> str:
+        return f"{self.rounds} partitions: {', '.join(Drop)}, short and long"
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        self._counts = dict.fromkeys(("cuts", "nodes_given_up", "zombie_shards"), 0)
+        name = f"rtx{os.getpid() % 10_000}"
+        self._network = stack.enter_context(Network(name, 1 + len(self._OTHERS)))
+        self._cluster = stack.enter_context(RayCluster())
+        for index in (self._HEAD, *self._OTHERS):
+            self._start(index)
+        return stack.enter_context(self._deploy(data, self._network.command(self._HEAD)))
+
+    def inject(self, number: int) -> None:
+        drop, is_long = list(Drop)[number % len(Drop)], number % 2 == 0
+        self.campaign.view.begin(number, f"packets dropped: {drop}")
+        indexes = {self._network.ip(index): index for index in self._OTHERS}
+        node, shards = self._fullest([self._cluster.nodes[ip] for ip in indexes])
+        self._network.drop(indexes[node.ip], drop)
+        at_ns = time.monotonic_ns()
+        faults = [InjectedFault(number, Kind.PARTITION, actor, at_ns) for actor in shards]
+        self.campaign.record(*faults)
+        self._counts["cuts"] += 1
+        if is_long:
+            self._counts["zombie_shards"] += len(self._await_successors(shards))
+        time.sleep(self.draw.randint(*self._HOLD_MS) / 1_000)
+        self.heal()
+        for fault in faults:
+            # The recovery time counts from here, because the shard was unreachable until now
+            fault.at_ns = time.monotonic_ns()
+        self.campaign.await_recoveries(faults)
+        if is_long and wait_end(node.raylet, self._EXIT_S_MAX):
+            self._counts["nodes_given_up"] += 1
+            self._cluster.end(node.ip)
+            self._start(indexes[node.ip])
+        self._say_counts()
+
+    def heal(self) -> None:
+        for index in self._OTHERS:
+            self._network.restore(index)
+
+    def verify(self, report: ChaosReport) -> None:
+        report.required = RequiredFaults(others={Kind.PARTITION: self.rounds})
+        report.counts |= self._counts
+        if not self._counts["zombie_shards"] and self.rounds > 1:
+            report.failures.append("no partitioned shard kept running while a successor served")
+
+    def _start(self, index: int) -> None:
+        resource = STORE if index == self._HEAD else SHARD
+        self._cluster.start(self._network.ip(index), [resource], self._network.command(index))
+
+
+def _is_shard(actor: str) -> bool:
+    return actor.startswith("shard-")
