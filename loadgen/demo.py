@@ -19,9 +19,8 @@ from rich.table import Column, Table
 from raytx.loadgen.clients.closed_loop import Milestone
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.load import STATUS_TIMEOUT_S, conclude, connected, drive
-from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.place import load_seed_data
-from raytx.loadgen.prepare import Prepared, prepare
 from raytx.loadgen.results.summary import Summary
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.core.ids import partition_of_key

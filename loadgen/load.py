@@ -17,9 +17,8 @@ from rich.progress import Progress as ProgressBar
 
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
-from raytx.loadgen.checker.check import check
+from raytx.loadgen.checker.check import RECOVERED, Limits, check
 from raytx.loadgen.checker.replay import NO_STATES, StateBefore, read_state_before
-from raytx.loadgen.checker.thresholds import RECOVERED, Limits
 from raytx.loadgen.clients.closed_loop import Milestone
 from raytx.loadgen.clients.cpu_usage import Meter, Usage
 from raytx.loadgen.clients.history import (
@@ -32,9 +31,8 @@ from raytx.loadgen.clients.history import (
 )
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
-from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
-from raytx.loadgen.prepare import Prepared, prepare
 from raytx.loadgen.results.schema import CapacityResult
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.custom_saga import take_samples

@@ -217,8 +217,7 @@ class LoadCommand:
         _check_writable(self.data, self.save, self.report)
 
     def _plan(self) -> LoadPlan:
-        from raytx.loadgen.load_plan import LoadPlan  # noqa: PLC0415 - as above
-        from raytx.loadgen.prepare import app_for  # noqa: PLC0415
+        from raytx.loadgen.load_plan import LoadPlan, app_for  # noqa: PLC0415 - as above
 
         table = self._table_format()
         bound_ms, warm_up_s = parse_search(self.p99_ms, self.warm_up, find=self.find_capacity)
@@ -299,7 +298,7 @@ class LoadCommand:
 
 
 def _show_dry_run(plan: LoadPlan, *, as_json: bool) -> None:
-    from raytx.loadgen.prepare import DryRun, prepare  # noqa: PLC0415
+    from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
     with report_errors(as_json=as_json):
         _show(DryRun(prepare(plan)), as_json=as_json)

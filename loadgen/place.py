@@ -20,8 +20,7 @@ from raytx.loadgen.clients.closed_loop import Driver, Milestone, Port
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
-from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.prepare import Prepared, prepare
+from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach

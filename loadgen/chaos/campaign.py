@@ -27,8 +27,7 @@ from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadOptions, LoadProcess
 from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView
-from raytx.loadgen.checker.check import check
-from raytx.loadgen.checker.thresholds import HEALED, MEASURED, RECOVERED, Limits
+from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit

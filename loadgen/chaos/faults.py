@@ -41,8 +41,8 @@ from raytx.loadgen.chaos.ray_cluster import (
 )
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, is_waited_for
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
+from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
-from raytx.loadgen.checker.thresholds import Limits
 from raytx.loadgen.clients.history import History
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.deploy.attachment import attach

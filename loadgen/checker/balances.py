@@ -18,9 +18,8 @@ import msgspec
 
 from raytx.actors.shop.prices import FEES
 from raytx.loadgen.checker.decisions import Claims
-from raytx.loadgen.checker.log_records import Transactions
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.checker.snapshots import LedgerView
+from raytx.loadgen.checker.stores import LedgerView, Transactions
 from raytx.loadgen.clients.snapshot_reader import Balance
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITEMS
 from raytx.orchestrator.core.records import Begun, Decision

@@ -7,9 +7,8 @@ from typing import Protocol
 
 import msgspec
 
-from raytx.loadgen.checker.log_records import Logged, Transactions
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.checker.snapshots import LedgerView
+from raytx.loadgen.checker.stores import LedgerView, Logged, Transactions
 from raytx.loadgen.clients.history import Call, History, Operation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.core.ids import oldest_id

@@ -28,8 +28,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raytx.loadgen.checker.balances import CREDITS, HOLDS, units_of
-from raytx.loadgen.checker.log_records import Logged, Transactions
 from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Read
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance
 from raytx.loadgen.workloads.workload import PLACE_ORDER

@@ -33,9 +33,8 @@ from raytx.loadgen.clients.cpu_usage import Meter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop, Second
 from raytx.loadgen.load import connected
-from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.load_plan import LoadPlan, Prepared
 from raytx.loadgen.place import load_seed_data
-from raytx.loadgen.prepare import Prepared
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.loadgen.workloads.retail import make_baskets
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work, Workload, new_run

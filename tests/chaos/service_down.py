@@ -34,9 +34,8 @@ from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load import connected
-from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.load_plan import LoadPlan, Prepared
 from raytx.loadgen.place import load_seed_data
-from raytx.loadgen.prepare import Prepared
 from raytx.loadgen.workloads.retail import make_baskets
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload, new_run
 from raytx.orchestrator.admin.audit import audit

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raytx import connect
 from raytx.actors.shop import app
-from raytx.loadgen.prepare import app_for
+from raytx.loadgen.load_plan import app_for
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy import code_copy
 from raytx.orchestrator.deploy.record import RecordWatch

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from raytx.actors.shop import app
-from raytx.loadgen.checker.check import check_stores
+from raytx.loadgen.checker.check import Limits, check_stores
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.checker.thresholds import Limits
 from raytx.loadgen.clients.history import Call, History, Operation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.core.ids import (
@@ -28,7 +27,7 @@ from unit.shop.shop_in_process import Shop, order
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raytx.loadgen.checker.snapshots import Stores
+    from raytx.loadgen.checker.stores import Stores
 
 TOLD = {OutcomeStatus.COMMITTED: Answer.COMMITTED, OutcomeStatus.ABORTED: Answer.ABORTED}
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raytx.loadgen.checker.snapshots import Stores, open_stores
+from raytx.loadgen.checker.stores import Stores, open_stores
 from raytx.orchestrator.core.records import Decided, Ended
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 

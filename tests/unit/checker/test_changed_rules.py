@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from raytx.actors.service import Refused, Service, State
 from raytx.loadgen.checker.replay import NO_STATES, check_replay, read_state_before
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.checker.snapshots import open_stores
+from raytx.loadgen.checker.stores import open_stores
 from raytx.orchestrator import App, Saga, Step
 from unit.shop.shop_in_process import Shop
 

@@ -11,11 +11,9 @@ import pytest
 
 from raytx.actors.shop import app
 from raytx.loadgen.checker.balances import SERVICES, Expected
-from raytx.loadgen.checker.check import add_audit, check
-from raytx.loadgen.checker.log_records import read_log
+from raytx.loadgen.checker.check import Limits, add_audit, check
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.checker.snapshots import Stores
-from raytx.loadgen.checker.thresholds import Limits
+from raytx.loadgen.checker.stores import Stores, read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.admin.audit import AuditReport

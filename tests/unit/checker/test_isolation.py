@@ -8,9 +8,8 @@ from contextlib import closing
 import pytest
 
 from raytx.actors.shop import app
-from raytx.loadgen.checker.check import check_stores
+from raytx.loadgen.checker.check import Limits, check_stores
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.checker.thresholds import Limits
 from raytx.loadgen.clients.history import History, Read
 from raytx.loadgen.clients.snapshot_reader import (
     ABSENT,

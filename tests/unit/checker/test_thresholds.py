@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from rich.console import Console
 
+from raytx.loadgen.checker.check import Limits, check_caps, check_enough, gauges
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.checker.thresholds import Limits, check_caps, check_enough, gauges
 from raytx.loadgen.clients.history import Note
 
 

@@ -9,8 +9,7 @@ from typer.testing import CliRunner
 
 from raytx.loadgen.cli import cli
 from raytx.loadgen.load_command import parse_columns
-from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.prepare import prepare
+from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.orchestrator.errors import DefiniteError
 

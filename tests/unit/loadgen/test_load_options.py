@@ -8,8 +8,7 @@ import pytest
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import check_attached
 from raytx.loadgen.load_command import parse_arrivals, parse_faults, parse_search, parse_share
-from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.prepare import prepare
+from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.retail import LineRange, parse_lines
 from raytx.orchestrator.core.settings import Settings, Transport
 from raytx.orchestrator.errors import DefiniteError

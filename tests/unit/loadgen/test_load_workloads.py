@@ -13,8 +13,7 @@ import pytest
 
 from raytx.actors.bank import app as bank
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
-from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.prepare import app_for, prepare
+from raytx.loadgen.load_plan import LoadPlan, app_for, prepare
 from raytx.loadgen.workloads.custom_saga import NEXT_SAMPLE, AppOpeningFeed, Samples, take_samples
 from raytx.loadgen.workloads.retail import SKUS, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.transfers import DISTINCT, Transfers
