@@ -31,13 +31,13 @@ class Transfer(Message):
 
 
 class OpenAccounts(Message):
-    """Money from outside for accounts of both banks, which opens them: tests and load begin so."""
+    """Opening deposits for accounts of both banks, as tests and the load generator need them."""
 
     north: list[OpeningLine] = Field(default_factory=list, max_length=LINES_MAX)
     south: list[OpeningLine] = Field(default_factory=list, max_length=LINES_MAX)
 
     @model_validator(mode="after")
-    def _something(self) -> Self:
+    def _check_not_empty(self) -> Self:
         if not self.north and not self.south:
             raise ValueError("give at least one line for north or south")
         return self
@@ -60,9 +60,6 @@ def sample_transfer(number: int) -> dict[str, Any]:
 
     Of sixteen in a row, one is not covered, one goes to a blocked account, and one to an account
     that does not exist.
-
-    Args:
-        number: from 0; each number has its own transfer.
     """
     payer, payee = f"account-{number % ACCOUNTS}", f"account-{number // ACCOUNTS % ACCOUNTS}"
     amount_minor = 100 + number % 900
@@ -81,11 +78,7 @@ def sample_transfer(number: int) -> dict[str, Any]:
 
 
 def sample_accounts(number: int) -> dict[str, Any]:
-    """Make an example input of `open_accounts`; every fourth one opens a new account.
-
-    Args:
-        number: from 0; each number has its own amounts.
-    """
+    """Make an example input of `open_accounts`; every fourth one opens a new account."""
     name = f"account-{number % ACCOUNTS}" if number % 4 else f"account-new-{number}"
     return {
         "north": [{"account": name, "amount_minor": 10_000 + number}],

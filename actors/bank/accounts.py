@@ -50,7 +50,7 @@ class MoveRequest(Message):
 
 
 class Promised(Result):
-    """What leaves or arrives once the transfer commits."""
+    """The amount that leaves or arrives once the transfer commits."""
 
     amount_minor: int
 
@@ -128,7 +128,7 @@ class Accounts(Service):
         state[key] = account
 
     def prepare_open(self, state: State, request: OpenRequest) -> Opened | Refused:
-        """Make the accounts that are missing, without money, so that the commit cannot fail."""
+        """Create the missing accounts, without money, so that the commit cannot fail."""
         names = dict.fromkeys(line.account for line in request.lines)
         accounts = {name: state.get(f"account/{name}") or _new_account() for name in names}
         _ACCOUNTS.prepare_deposit(state, accounts)
@@ -149,14 +149,9 @@ class Accounts(Service):
     ) -> ServiceAudit:
         """Check that accounts and ledger rows, each summed on its own, agree to the penny.
 
-        Whether what one bank sends reaches the other follows from the decisions. The totals show
-        it: once no transfer is open, all banks together have received what they have sent. Memory
+        Once no transfer is open, the totals of all banks together show as much money received as
+        sent. Memory
         grows with the accounts, not with the transfers.
-
-        Args:
-            state: all keys and values.
-            rows: the ledger, once, in id order.
-            purged: whether rows older than the retention period are gone.
         """
         checks = AuditChecks(purged=purged)
         ledger = LedgerSums(

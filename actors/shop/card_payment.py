@@ -1,11 +1,11 @@
-"""The service `cards`: customers of the shop pay by card, at a payment provider outside.
+"""The service `cards`: customers of the shop pay by card, at an external payment provider.
 
-An order has two steps here: `authorize` works at the provider, `record` keeps what a later return
-needs to know. A return claims its refund from that record, and `pay_back` asks the provider for it
-after the commit.
+An order has two steps here: `authorize` works at the provider, and `record` stores the payment
+for later returns. A return claims its refund from that record, and `pay_back` requests it from the
+provider after the commit.
 
 State: `payment/<order id>` is HELD, then CAPTURED, and has the provider's id of the payment and
-what was claimed back.
+the amount claimed back.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 if TYPE_CHECKING:
     from raytx.actors.shop.payment_intents import PaymentIntents
 
-# In the place of a payment's id where an order costs nothing
+# The payment id of an order that costs nothing
 FREE = "free"
 
 
@@ -54,12 +54,12 @@ class CardRequest(Message):
 
     amount_minor: AmountMinor
     currency: Currency
-    # Of the provider
+    # Issued by the provider
     card_token: SecretStr
 
 
 class RecordRequest(Message):
-    """Keep which payment an order has."""
+    """Record the payment of an order."""
 
     order_id: Identifier
     account: Identifier
@@ -75,7 +75,7 @@ class Recorded(Result):
 
 
 class RefundClaimed(Refunded):
-    """How much is given back, and of which payment."""
+    """The refunded amount, and the payment that it comes from."""
 
     authorization: str
 
@@ -88,7 +88,7 @@ class PayBackRequest(Message):
 
 
 class PaidBack(Result):
-    """How much the card has got."""
+    """The amount that went back to the card."""
 
     amount_minor: int
 
@@ -101,7 +101,7 @@ class CardPayment(Service):
     """
 
     name = "cards"
-    # An aborted order whose payment is unknown is open for so long
+    # An aborted order whose payment is unknown stays open for this long
     call_ms_max = 20_000
 
     def __init__(self, provider: PaymentIntents) -> None:
@@ -131,7 +131,7 @@ class CardPayment(Service):
         request: CardRequest,  # noqa: ARG002 - all that is held is captured
         result: Authorized,
     ) -> Refused | None:
-        """Capture what is held."""
+        """Capture the held amount."""
         if result.authorization == FREE:
             return None
         return await self.provider.capture(result.authorization)
@@ -139,7 +139,7 @@ class CardPayment(Service):
     async def rollback_authorize(
         self, call: Call, request: CardRequest, result: Authorized | None
     ) -> None:
-        """Release what is held, if anything is."""
+        """Release the hold, if there is one."""
         if not request.amount_minor:
             return
         if result is not None:
@@ -150,7 +150,7 @@ class CardPayment(Service):
             )
 
     def prepare_record(self, state: State, request: RecordRequest) -> Recorded | Refused:
-        """Keep the payment, unless the order has one already."""
+        """Record the payment, unless the order has one already."""
         key = f"payment/{request.order_id}"
         if key in state:
             return Refused(
@@ -184,7 +184,7 @@ class CardPayment(Service):
         """Do nothing more: `pay_back` gives the money."""
 
     def rollback_refund(self, state: State, request: RefundRequest, result: RefundClaimed) -> None:  # noqa: ARG002 - as above
-        """Drop the claim, so that the payment can be refunded another time."""
+        """Drop the claim, so that the payment can be refunded later."""
         drop_claim(state, request)
 
     async def perform_pay_back(
@@ -202,13 +202,7 @@ class CardPayment(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that payments and ledger rows agree, for each customer.
-
-        Args:
-            state: all keys and values.
-            rows: the ledger, once, in id order.
-            purged: whether rows older than the retention period are gone.
-        """
+        """Check that payments and ledger rows agree, for each customer."""
         checks, payments = AuditChecks(purged=purged), PaymentSums()
         for key, payment in state.items():
             payments.add(key, payment, checks)

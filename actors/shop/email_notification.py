@@ -1,7 +1,7 @@
 """The notification service of a shop that sends e-mail, over SMTP.
 
-The confirmation of an order goes out by e-mail where a mail server is set. What is not sent, all of
-it without a mail server, is in the outbox, as in `raytx.actors.shop.notification`.
+The confirmation of an order goes out by e-mail if a mail server is set. Messages that are not
+sent go to the outbox, as in `raytx.actors.shop.notification`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ QUIT_S_MAX = 2
 CONNECTIONS_MAX = 16
 # By scheme
 _PORTS = {"smtp": 587, "smtps": 465}
-# From this status on, SMTP servers refuse for good
+# From this status on, a refusal is permanent
 _PERMANENT = 500
 # RFC 5321, 4.1.2, with the non-ASCII characters of RFC 6531
 _ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~\-\x80-\U0010ffff]+"
@@ -57,7 +57,7 @@ class EmailRequest(SendRequest):
 
 
 class Delivered(Sent):
-    """What was written into the outbox, and whether the confirmation went out by e-mail."""
+    """The channels written to the outbox, and whether the confirmation went out by e-mail."""
 
     emailed: bool
 
@@ -188,7 +188,7 @@ class EmailNotification(Notification):
     async def ask_send(self, request: EmailRequest) -> str | Refused:
         """Send the confirmation; returns its Message-ID, "" if it was not sent.
 
-        A repeat waits for a send that is still running. Otherwise it sends the message again, with
+        A retry waits for a send that is still running. Otherwise it sends the message again, with
         the same Message-ID.
         """
         if not self.server:
@@ -206,7 +206,7 @@ class EmailNotification(Notification):
     def perform_send(  # type: ignore[override]
         self, state: State, request: EmailRequest, answer: str | Refused
     ) -> Delivered | Refused:
-        """Write into the outbox what was not sent."""
+        """Write the messages that were not sent to the outbox."""
         if isinstance(answer, Refused):
             return answer
         if not answer:

@@ -33,9 +33,6 @@ def sample_order(number: int) -> dict[str, Any]:
 
     Of sixteen in a row, one asks for a scarce SKU, one is not covered by its account, and one goes
     to a country that is not served.
-
-    Args:
-        number: from 0; each number has its own order.
     """
     skus = list(PRICES_MINOR)
     lines = [_line(skus[number % len(skus)], 1 + number % 3)]
@@ -59,11 +56,7 @@ def sample_order(number: int) -> dict[str, Any]:
 
 
 def sample_return(number: int) -> dict[str, Any]:
-    """Make an example return of one to three units of the order in `OPENING`.
-
-    Args:
-        number: from 0; each number has its own return.
-    """
+    """Make an example return of one to three units of the order in `OPENING`."""
     lines = [_line(RETURNED_SKU, 1 + number % 3)]
     return {
         "return_id": f"return-{number}",
@@ -75,11 +68,7 @@ def sample_return(number: int) -> dict[str, Any]:
 
 
 def sample_books(number: int) -> dict[str, Any]:
-    """Make an example input of `open_books`; every fourth one opens a new account.
-
-    Args:
-        number: from 0; each number has its own quantities.
-    """
+    """Make an example input of `open_books`; every fourth one opens a new account."""
     skus = list(PRICES_MINOR)
     account = f"customer-{number % CUSTOMERS}" if number % 4 else f"customer-new-{number}"
     return {

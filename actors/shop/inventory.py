@@ -126,7 +126,7 @@ class Inventory(Service):
     """Stock that cannot be oversold: a prepare reserves units, and only those that are available.
 
     Args:
-        warehouse: name of the place that serves all reservations.
+        warehouse: name of the warehouse that serves all reservations.
     """
 
     name = "inventory"
@@ -217,7 +217,7 @@ class Inventory(Service):
             state[key] = [on_hand + quantity, reserved, sold, returned + quantity, received]
 
     def rollback_restock(self, state: State, request: RestockRequest, result: Restocked) -> None:
-        """Drop the claim, so that the order can return these units another time."""
+        """Drop the claim, so that the order can return these units later."""
         order = state[f"order/{request.order_id}"]
         _subtract(order, "claimed" if request.to_stock else "broken", dict(result.allocation))
         if "costs" in order:
@@ -249,7 +249,7 @@ class Inventory(Service):
         return Stock(on_hand=on_hand, reserved=reserved, available=on_hand - reserved)
 
     def query_order(self, state: State, request: OrderLookup) -> SoldOrder | Refused:
-        """Return what an order bought, and what came back."""
+        """Return the units that an order bought and returned."""
         order = state.get(f"order/{request.order_id}")
         if order is None:
             return _refuse_unknown(request.order_id)
@@ -266,11 +266,6 @@ class Inventory(Service):
         """Check that stock, orders and ledger rows, each summed on its own, agree.
 
         Memory grows with the SKUs, not with the orders.
-
-        Args:
-            state: all keys and values.
-            rows: the ledger, once, in id order.
-            purged: whether rows older than the retention period are gone.
         """
         checks = AuditChecks(purged=purged)
         orders = _OrderSums()
@@ -404,7 +399,7 @@ def _add(order: dict[str, Any], name: str, amounts: Mapping[str, int]) -> None:
 
 
 def _subtract(order: dict[str, Any], name: str, amounts: Mapping[str, int]) -> None:
-    """Take back what `_add` added, so that the order is exactly what it was before."""
+    """Undo `_add`, and leave the order exactly as it was before."""
     sums = order[name]
     for sku, amount in amounts.items():
         left = sums.pop(sku) - amount

@@ -27,7 +27,7 @@ EMAIL, SMS = "email", "sms"
 
 
 class SendRequest(Message):
-    """Confirm an order by e-mail, and by SMS where there is a phone."""
+    """Confirm an order by e-mail, and by SMS if it has a phone number."""
 
     order_id: Identifier
     tracking: ShortText
@@ -38,7 +38,7 @@ class SendRequest(Message):
 
 
 class Sent(Result):
-    """The channels for which this step wrote a message; without those that had one already."""
+    """The channels for which this step wrote a message; those that had one are left out."""
 
     channels: list[str]
 
@@ -89,13 +89,7 @@ class Notification(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that the steps have written as many messages as the outbox has.
-
-        Args:
-            state: all keys and values.
-            rows: the ledger, once, in id order.
-            purged: whether rows older than the retention period are gone.
-        """
+        """Check that the steps have written as many messages as the outbox has."""
         messages = len(state)
         written = sum(len(row.result["channels"]) for row in rows if row.state == DONE)
         checks = AuditChecks(purged=purged)

@@ -56,7 +56,7 @@ class AuthorizeRequest(Message):
 
 
 class Authorized(Result):
-    """The hold; its code follows from the order id, so that a repeat does not change it."""
+    """The hold; its code follows from the order id, so a retry gives the same code."""
 
     authorization: str
     amount_minor: int
@@ -74,7 +74,7 @@ class RefundRequest(Message):
 
 
 class Refunded(Result):
-    """How much is given back."""
+    """The refunded amount."""
 
     amount_minor: int
     currency: str
@@ -109,7 +109,7 @@ class AccountLookup(Message):
 
 
 class Balance(Result):
-    """Money of an account in minor units; what is available is not held for an order."""
+    """An account in minor units; the available money is the balance less the holds."""
 
     balance_minor: int
     held_minor: int
@@ -172,13 +172,13 @@ class Payment(Service):
         state[key] = account
 
     def rollback_refund(self, state: State, request: RefundRequest, result: Refunded) -> None:  # noqa: ARG002 - the amount is in the request
-        """Drop the claim, so that the payment can be refunded another time."""
+        """Drop the claim, so that the payment can be refunded later."""
         drop_claim(state, request)
 
     def prepare_deposit(
         self, state: State, request: DepositRequest
     ) -> Deposited | Refused | NotYet:
-        """Make the accounts that are missing, so that the commit cannot fail."""
+        """Create the missing accounts, so that the commit cannot fail."""
         accounts: dict[str, Any] = {}
         for line in request.lines:
             name, currency = line.account, line.currency
@@ -200,7 +200,7 @@ class Payment(Service):
         _ACCOUNTS.rollback_deposit(state, request.lines)
 
     def query_balance(self, state: State, request: AccountLookup) -> Balance | Refused:
-        """Return what an account has, and how much of it is held."""
+        """Return the balance of an account, and how much of it is held."""
         account = state.get(f"account/{request.account}")
         if account is None or not account["opened"]:
             return Refused(
@@ -220,11 +220,6 @@ class Payment(Service):
         """Check that accounts, payments and ledger rows, each summed on its own, agree.
 
         Memory grows with the accounts, not with the orders.
-
-        Args:
-            state: all keys and values.
-            rows: the ledger, once, in id order.
-            purged: whether rows older than the retention period are gone.
         """
         checks = AuditChecks(purged=purged)
         payments = PaymentSums()
@@ -256,7 +251,7 @@ class Payment(Service):
 
 
 def claim_refund(state: State, request: RefundRequest) -> dict[str, Any] | Refused | NotYet:
-    """Claim money back from a captured payment, so that nobody else can; returns the payment."""
+    """Claim money back from a captured payment, so nobody else can; return the payment."""
     key = f"payment/{request.order_id}"
     payment: dict[str, Any] | None = state.get(key)
     if payment is None or payment["account"] != request.account:
@@ -300,19 +295,16 @@ def _check_refund(payment: Mapping[str, Any], request: RefundRequest) -> Refused
 
 
 class PaymentRequest(Protocol):
-    """What a stored payment is made of."""
+    """The fields of a request that a payment stores."""
 
     @property
-    def account(self) -> str:
-        """Who pays."""
+    def account(self) -> str: ...
 
     @property
-    def amount_minor(self) -> int:
-        """How much, in minor units."""
+    def amount_minor(self) -> int: ...
 
     @property
-    def currency(self) -> str:
-        """ISO code."""
+    def currency(self) -> str: ...
 
 
 def stored_payment(request: PaymentRequest, phase: str) -> dict[str, Any]:

@@ -1,14 +1,14 @@
 """Holds, captures, cancels and refunds card payments at a provider with Stripe's PaymentIntents.
 
-What the provider documents (https://docs.stripe.com/api/idempotent_requests) decides how:
+The design follows from https://docs.stripe.com/api/idempotent_requests:
 
 - A payment is created first, which touches no card, and confirmed after that, which holds the
   money. The same idempotency key returns the same payment. So a payment whose state is unknown is
-  created again, and what is returned is cancelled: it cannot be confirmed any more.
+  created again, and the result is cancelled: it cannot be confirmed any more.
 - Keys are forgotten after 24 hours. A payment or refund that may be older is searched by the key in
   its metadata.
 - An answer is stored with its key, also a 500. A payment is captured or cancelled at most once in
-  any case, so these requests have no key: a repeat would get the stored 500 for a day.
+  any case, so these requests have no key: a retry would get the stored 500 for a day.
 - If the creation of a payment has a stored 500, no request has learned the payment's id. Nobody
   can confirm it, so there is nothing to cancel.
 """
@@ -51,7 +51,7 @@ API_VERSION = "2026-08-26.dahlia"
 REFUND_POLL_MS = 60_000
 # The provider keeps them for 24 hours; the rest is for clocks that differ
 KEYS_KEPT_MS = 23 * 3_600_000
-# Of these the provider does not count the minor units of ISO 4217
+# For these currencies, the provider's minor units differ from those of ISO 4217
 _OTHER_UNITS = frozenset({"ISK", "MGA", "UGX"})
 _REFUND_PENDING = ("pending", "requires_action")
 # The request was understood and is refused; all others may pass or need an operator
@@ -86,38 +86,28 @@ class PaymentIntents:
             DefiniteError: E_CONFIG, naming the environment variable.
         """
         if find_spec("httpx2") is None:
-            raise _wrong("payments need httpx2: pip install 'raytx[http]'")
+            raise _config_error("payments need httpx2: pip install 'raytx[http]'")
         if not self._url:
-            raise _wrong(f"set {URL_VARIABLE} to the payment provider's URL")
+            raise _config_error(f"set {URL_VARIABLE} to the payment provider's URL")
         parts = urlsplit(self._url if is_http_url(self._url) else "")
         is_private = parts.scheme == "https" or is_local_host(parts.hostname or "")
         # The secret key takes the header that a login would need
         if not is_private or "@" in parts.netloc:
-            raise _wrong(
+            raise _config_error(
                 f"{URL_VARIABLE} must begin with https:// and a host, without a password; "
                 "http:// is for a provider on this machine"
             )
         configured_proxy()
         key = self._secret_key.get_secret_value()
         if not key:
-            raise _wrong(f"set {KEY_VARIABLE} to your secret key at the payment provider")
+            raise _config_error(f"set {KEY_VARIABLE} to your secret key at the payment provider")
         if not (key.isascii() and key.isprintable()) or " " in key:
-            raise _wrong(f"{KEY_VARIABLE} must be one word of letters, digits and signs")
+            raise _config_error(f"{KEY_VARIABLE} must be one word of letters, digits and signs")
 
     async def authorize(
         self, key: str, amount_minor: int, currency: str, card_token: SecretStr
     ) -> str | Refused:
-        """Hold money on a card.
-
-        Args:
-            key: names the payment.
-            amount_minor: how much.
-            currency: ISO code.
-            card_token: the provider's token for the card.
-
-        Returns:
-            The payment's id, or why the card cannot pay.
-        """
+        """Hold money on a card; return the payment's id, or why the card cannot pay."""
         if currency in _OTHER_UNITS:
             return Refused(RefusalCode.PAYMENT_REFUSED, f"{currency} is not supported")
         card = {"type": "card", "card[token]": card_token.get_secret_value()}
@@ -129,7 +119,7 @@ class PaymentIntents:
             return _refused(payment)
         confirmed = {
             "payment_method": _id_of(method),
-            # A customer who would have to do something is not there any more
+            # The customer is no longer present to authenticate
             "error_on_requires_action": "true",
         }
         refused = await self._change(
@@ -138,7 +128,7 @@ class PaymentIntents:
         return refused or payment
 
     async def capture(self, payment: str) -> Refused | None:
-        """Take the money that is held, once."""
+        """Capture the held money, at most once."""
         return await self._change(payment, "capture", "succeeded")
 
     async def cancel(self, payment: str) -> None:
@@ -152,11 +142,7 @@ class PaymentIntents:
     ) -> None:
         """Cancel the payment of this key, if there is one, and leave none that can be confirmed.
 
-        Args:
-            key: of the payment.
-            amount_minor: as in `authorize`.
-            currency: as in `authorize`.
-            is_old: whether the provider may have forgotten the key.
+        `is_old` means that the provider may have forgotten the key.
         """
         must_search = is_old
         try:
@@ -179,16 +165,10 @@ class PaymentIntents:
     async def refund(
         self, key: str, payment: str, amount_minor: int, *, is_old: bool
     ) -> Refused | NotYet | None:
-        """Give money of a captured payment back to its card, once.
+        """Refund money of a captured payment to its card, at most once for the `key`.
 
-        Args:
-            key: names the refund.
-            payment: the payment's id.
-            amount_minor: how much.
-            is_old: whether the provider may have forgotten the key.
-
-        Returns:
-            None once the refund has succeeded, `NotYet` while it is pending.
+        Returns None once the refund has succeeded, and `NotYet` while it is pending. `is_old` means
+        that the provider may have forgotten the key.
         """
         found = await self._send(f"payment_intents/{payment}")
         if found.get("status") == "requires_capture":
@@ -377,5 +357,5 @@ def _id_of(found: Mapping[str, Any]) -> str:
     return found_id
 
 
-def _wrong(problem: str) -> DefiniteError:
+def _config_error(problem: str) -> DefiniteError:
     return DefiniteError(ErrorCode.CONFIG, problem)

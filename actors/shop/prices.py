@@ -14,12 +14,10 @@ class PricedLine(Protocol):
     """One line of an order as the customer sees it."""
 
     @property
-    def sku(self) -> str:
-        """What is bought."""
+    def sku(self) -> str: ...
 
     @property
-    def quantity(self) -> int:
-        """How many units."""
+    def quantity(self) -> int: ...
 
     @property
     def unit_price_minor(self) -> int | float:
@@ -43,10 +41,7 @@ class Costs(NamedTuple):
 def divide_amount(lines: Iterable[PricedLine], amount_minor: int, fees_minor: int = 0) -> Costs:
     """Divide an amount among the lines it pays for: fees first, so that discounts reduce the goods.
 
-    Args:
-        lines: goods, fees and vouchers.
-        amount_minor: what is paid for all of them.
-        fees_minor: other fees that the amount includes.
+    `fees_minor` are fees that the amount includes besides the lines.
     """
     units: list[tuple[str, int]] = []
     minor: list[int] = []
@@ -80,12 +75,7 @@ def is_goods(line: PricedLine) -> bool:
 
 
 def highest_cost(sold: Iterable[Sequence[int]], units: int) -> int:
-    """The most that some units of a SKU can have cost, where it was sold at several prices.
-
-    Args:
-        sold: [quantity, minor units] of each line of the SKU.
-        units: how many of them.
-    """
+    """Return the most that some units can have cost, given [quantity, minor units] of each line."""
     cost = 0
     for quantity, minor in sorted(sold, key=lambda line: line[1] / line[0], reverse=True):
         taken = min(quantity, units)

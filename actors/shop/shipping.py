@@ -40,7 +40,7 @@ class CreateRequest(Message):
 
 
 class Created(Result):
-    """The shipment; its tracking number follows from the order id, so that a repeat is the same."""
+    """The shipment; its tracking number follows from the order id, so retries return the same."""
 
     tracking: str
     units: int
@@ -106,13 +106,7 @@ class Shipping(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that the ledger rows have as many shipments and units as the state.
-
-        Args:
-            state: all keys and values.
-            rows: the ledger, once, in id order.
-            purged: whether rows older than the retention period are gone.
-        """
+        """Check that the ledger rows have as many shipments and units as the state."""
         stored = {phase: {"shipments": 0, "units": 0} for phase in (CREATED, DISPATCHED)}
         for _, shipment in state.items():  # noqa: PERF102 - a database streams items(), values() would look up each key
             sums = stored[shipment["phase"]]

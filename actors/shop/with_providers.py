@@ -1,4 +1,4 @@
-"""The shop with providers outside, `raytx.actors.shop.with_providers:app`.
+"""The shop with external providers, `raytx.actors.shop.with_providers:app`.
 
 It takes the same orders and returns as `raytx.actors.shop:app`. Cards are charged at a payment
 provider, and confirmations go out by e-mail. docs/reference/example-shop.md has the environment
@@ -54,7 +54,7 @@ def _pay_back(context: Context) -> Any:
 
 
 def _with(saga: Saga, *more: Step, **changes: dict[str, Any]) -> Saga:
-    """Copy a saga of the shop with more steps, and with changes of some, by their names."""
+    """Copy a saga of the shop with more steps, and with changes to the named steps."""
     steps = [replace(step, **changes.get(step.name, {})) for step in saga.steps]
     return replace(saga, steps=[*steps, *more])
 
@@ -64,7 +64,7 @@ place_order = _with(
     Step(
         name="record", service="cards", request=_record, after=("authorize",), compensation="forget"
     ),
-    # Nobody's money is held for what is out of stock
+    # No money is held for goods that are out of stock
     authorize={"service": "cards", "request": _authorize, "after": ("reserve",)},
     notify={"request": _notify},
 )
