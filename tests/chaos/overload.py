@@ -13,13 +13,11 @@ and the audit is ok.
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,46 +25,23 @@ from typing import Any
 
 import psutil
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from chaos.shop_experiment import PATIENCE_S, conclude, make_parser, run_on_shop
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import Meter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop, Second
-from raytx.loadgen.load import connected
-from raytx.loadgen.load_plan import LoadPlan, Prepared
-from raytx.loadgen.place import load_seed_data
-from raytx.loadgen.workloads.baskets import Baskets
-from raytx.loadgen.workloads.retail import make_baskets
-from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work, Workload, new_run
-from raytx.orchestrator.admin.audit import audit
+from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 GOODPUT_SHARE_MIN = 0.80
 RECOVERED_SHARE = 0.95
 RECOVERED_S_MAX = 5
 GROWTH_MB_MAX = 300.0
 WARM_S = 3.0
-BASKETS = 5_000
 SAMPLE_S = 0.5
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Plan(LoadPlan):
-    """A load plan with an admission limit of its own."""
-
-    open_max: int | None = None
-
-    def settings(self) -> Settings:
-        """See `LoadPlan.settings`."""
-        found = LoadPlan.settings(self)
-        return (
-            found
-            if self.open_max is None
-            else found.model_copy(update={"open_transactions_max": self.open_max})
-        )
 
 
 class TimedFeed:
@@ -129,9 +104,11 @@ def capacity(
     client: Client, feed: OrderFeed, seconds: float, concurrency: int
 ) -> tuple[float, dict[str, float]]:
     """Committed orders/s of a closed loop after its warm-up, and CPU time by role for each."""
-    Driver(client, TimedFeed(feed, WARM_S), concurrency=concurrency, patience_s=60.0).run()
+    Driver(client, TimedFeed(feed, WARM_S), concurrency=concurrency, patience_s=PATIENCE_S).run()
     meter = Meter(lambda: client.deployment.statuses(5.0))
-    tally = Driver(client, TimedFeed(feed, seconds), concurrency=concurrency, patience_s=60.0).run()
+    tally = Driver(
+        client, TimedFeed(feed, seconds), concurrency=concurrency, patience_s=PATIENCE_S
+    ).run()
     return tally.orders.outcomes[Answer.COMMITTED] / tally.wall_s, cpu_us(meter, tally)
 
 
@@ -224,7 +201,7 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
             Arrivals(peak * options.factor, options.seconds),
             Arrivals(peak / 2, options.after, seed=2),
         ],
-        patience_s=60.0,
+        patience_s=PATIENCE_S,
         watch=lambda _, began_ns, ended_ns: latencies.append((began_ns, ended_ns)),
         progress=print_progress,
     )
@@ -275,53 +252,16 @@ def print_progress(tally: Tally, in_flight: int) -> None:
     )
 
 
-def stocked(plan: LoadPlan, orders: int) -> Prepared:
-    """Generated orders: few are kept in memory, and repeated under new ids."""
-    baskets: Baskets = make_baskets(BASKETS, plan.seed, None)
-    return Prepared(plan, Workload(baskets, orders=orders, run=new_run()), None, None)
-
-
-def run(data: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Deploy, measure and audit."""
-    plan = Plan(
-        data=data, app="actors.orders:app", shards=options.shards, open_max=options.open_max
-    )
-    prepared = stocked(plan, options.orders_max)
-    began_s = time.monotonic()
-    with connected(plan) as client:
-        load_seed_data(client, prepared)
-        report = experiment(client, OrderFeed(prepared.workload), options)
-        wait_until_finished(DataDirectory(data), 60.0)
-        app = client.deployment.app
-    report["audit_ok"] = audit(data, app).ok
-    report["took_s"] = round(time.monotonic() - began_s, 1)
-    report["wrong"] = judge(report)
-    return report
-
-
-def main(
-    arguments: list[str] | None = None,
-    act: Callable[[Path, argparse.Namespace], dict[str, Any]] = run,
-) -> int:
-    """Run the command; returns the exit code."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def main(arguments: list[str] | None = None) -> int:
+    parser = make_parser(__doc__, shards=1)
     parser.add_argument("--seconds", type=int, default=30)
     parser.add_argument("--after", type=int, default=10)
     parser.add_argument("--factor", type=float, default=3.0)
     parser.add_argument("--capacity-seconds", type=float, default=8.0)
     parser.add_argument("--concurrency", type=int, default=256)
-    parser.add_argument("--shards", type=int, default=1)
-    parser.add_argument(
-        "--open-max", type=int, help="open transactions a shard admits; its default unless given"
-    )
     parser.add_argument("--orders-max", type=int, default=300_000)
     options = parser.parse_args(arguments)
-    with tempfile.TemporaryDirectory(prefix="raytx-overload-") as data:
-        report = act(Path(data), options)
-    sys.stdout.write(json.dumps(report, indent=1) + "\n")
-    return 1 if report["wrong"] else 0
+    return conclude(run_on_shop(options, options.orders_max, experiment), judge)
 
 
 if __name__ == "__main__":

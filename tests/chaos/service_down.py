@@ -16,11 +16,9 @@ nearly all were committed at the end; and the audit is ok.
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import signal
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -30,20 +28,16 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from chaos.shop_experiment import PATIENCE_S, conclude, make_parser, run_on_shop
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
-from raytx.loadgen.load import connected
-from raytx.loadgen.load_plan import LoadPlan, Prepared
-from raytx.loadgen.place import load_seed_data
-from raytx.loadgen.workloads.retail import make_baskets
-from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload, new_run
-from raytx.orchestrator.admin.audit import audit
+from raytx.loadgen.workloads.workload import Answer, OrderFeed
 from raytx.orchestrator.admin.health import advise, observe
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 BEFORE_S, AFTER_S = 5, 15
 OPENED_S_MAX = 8.0
@@ -52,24 +46,6 @@ CLOSED_S_MAX = 5.0
 COMMITTED_SHARE_MIN = 0.9
 LAST_S = 5
 ANSWER_S = 0.6
-PATIENCE_S = 60.0
-BASKETS = 2_000
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Plan(LoadPlan):
-    """A load plan with an admission limit of its own."""
-
-    open_max: int | None = None
-
-    def settings(self) -> Settings:
-        """See `LoadPlan.settings`."""
-        found = LoadPlan.settings(self)
-        return (
-            found
-            if self.open_max is None
-            else found.model_copy(update={"open_transactions_max": self.open_max})
-        )
 
 
 @dataclass(slots=True)
@@ -282,59 +258,14 @@ def figures(
     }
 
 
-def run(data: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Deploy or attach, stop the service under load, and audit."""
-    plan = Plan(
-        data=data, app="actors.orders:app", shards=options.shards, open_max=options.open_max
-    )
-    orders = int(options.rate * (BEFORE_S + options.seconds + AFTER_S) * 1.2) + 100
-    prepared = Prepared(
-        plan,
-        Workload(make_baskets(BASKETS, plan.seed, None), orders=orders, run=new_run()),
-        None,
-        None,
-    )
-    with connected(plan) as client:
-        load_seed_data(client, prepared)
-        report = experiment(client, OrderFeed(prepared.workload), options)
-        wait_until_finished(DataDirectory(data), PATIENCE_S)
-        app = client.deployment.app
-    audited = audit(data, app)
-    report |= {
-        "audit_ok": audited.ok,
-        "open": audited.to_json()["open"],
-        "parked": audited.to_json()["parked"],
-    }
-    report["wrong"] = judge(report)
-    return report
-
-
-def main(
-    arguments: list[str] | None = None,
-    act: Callable[[Path, argparse.Namespace], dict[str, Any]] = run,
-) -> int:
-    """Run the command; returns the exit code."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def main(arguments: list[str] | None = None) -> int:
+    parser = make_parser(__doc__, shards=None)
     parser.add_argument("--seconds", type=int, default=20)
     parser.add_argument("--rate", type=float, default=60.0)
     parser.add_argument("--service", default="payment")
-    parser.add_argument("--shards", type=int)
-    parser.add_argument(
-        "--open-max", type=int, help="open transactions a shard admits; its default unless given"
-    )
-    parser.add_argument(
-        "--data", type=Path, help="data directory that stays; a temporary one unless given"
-    )
     options = parser.parse_args(arguments)
-    if options.data is not None:
-        report = act(options.data, options)
-    else:
-        with tempfile.TemporaryDirectory(prefix="raytx-down-") as data:
-            report = act(Path(data), options)
-    sys.stdout.write(json.dumps(report, indent=1) + "\n")
-    return 1 if report["wrong"] else 0
+    orders = int(options.rate * (BEFORE_S + options.seconds + AFTER_S) * 1.2) + 100
+    return conclude(run_on_shop(options, orders, experiment), judge)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from chaos.service_down import Moment, judge, main
+from chaos.service_down import Moment, judge
+from chaos.shop_experiment import conclude
 
 
 def report(**more: Any) -> dict[str, Any]:
@@ -50,8 +51,8 @@ def test_a_bad_run_is_not(bad: dict[str, Any], named: str) -> None:
 
 
 def test_the_exit_code_follows_the_judge(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([], act=lambda *_: report(wrong=[])) == 0
-    assert main(["--seconds", "1"], act=lambda *_: report(wrong=["x"])) == 1
+    assert conclude(report(), judge) == 0
+    assert conclude(report(audit_ok=False), judge) == 1
     assert '"opened_after_s": 5.2' in capsys.readouterr().out
 
 
