@@ -221,7 +221,7 @@ def to_json(name: str, comparison: Comparison, rounds: Rounds) -> dict[str, Any]
                     for figure in (*comparison.shown, *runs[0].figures)
                 },
                 "ratio": {
-                    figure: _plain(ratio(rounds, side, comparison.base, figure))
+                    figure: _ratio_json(ratio(rounds, side, comparison.base, figure))
                     for figure in comparison.shown
                 }
                 if comparison.base
@@ -286,7 +286,7 @@ def _notes(runs: Any) -> list[str]:
     return list(dict.fromkeys(note for run in runs for note in run.notes))
 
 
-def _plain(found: Ratio | None) -> Mapping[str, float] | None:
+def _ratio_json(found: Ratio | None) -> Mapping[str, float] | None:
     return None if found is None else found._asdict()
 
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from benchmarks.paired_runs import Execute, FailedRunError, execute
 from benchmarks.run_plan import ON_DBOS, ON_POSTGRES, Plan, System
@@ -25,13 +25,7 @@ THROUGHPUT = (
     "ray_cpu_us_per_order",
     "repeats_per_order",
 )
-OTHERS = (
-    System.PLAIN_RAY,
-    System.DBOS_SQLITE,
-    System.DBOS_SQLITE_THREADS,
-    System.DBOS_POSTGRES,
-    System.DBOS_POSTGRES_THREADS,
-)
+OTHERS = tuple(system for system in System if system not in (System.RAYTX, System.FLOOR))
 ONE_IN_FLIGHT, FEW_IN_FLIGHT = 1, 16
 
 
@@ -58,7 +52,7 @@ def systems(plan: Plan, others: Iterable[System], other_orders: int) -> Comparis
     sides = {System.RAYTX.value: plan}
     for system in others:
         fewer = min(plan.orders, other_orders)
-        sides[system.value] = _changed(
+        sides[system.value] = replace(
             plan, system=system, orders=fewer, warm_up=min(plan.warm_up, fewer // 10), settings=[]
         )
     return Comparison(sides, System.RAYTX.value, THROUGHPUT)
@@ -68,7 +62,7 @@ def floor(plan: Plan) -> Comparison:
     """Compare with one plain process that makes the same records durable."""
     sides = {
         System.RAYTX.value: plan,
-        System.FLOOR.value: _changed(plan, system=System.FLOOR, settings=[]),
+        System.FLOOR.value: replace(plan, system=System.FLOOR, settings=[]),
     }
     return Comparison(sides, System.FLOOR.value, ("orders_per_s", "cpu_us_per_order.total"))
 
@@ -76,26 +70,17 @@ def floor(plan: Plan) -> Comparison:
 def history(plan: Plan, directories: Mapping[int, str]) -> Comparison:
     """Compare with data directories that have transactions already, by their number."""
     before = {
-        f"{count:,} before": _changed(plan, history=directory)
+        f"{count:,} before": replace(plan, history=directory)
         for count, directory in directories.items()
     }
-    return Comparison(
-        {"empty": plan} | before,
-        "empty",
-        (
-            *THROUGHPUT,
-            "log_open_s",
-            "start_s",
-            "bytes_on_disk_per_order",
-            "bytes_written_per_order",
-        ),
-    )
+    shown = ("log_open_s", "start_s", "bytes_on_disk_per_order", "bytes_written_per_order")
+    return Comparison({"empty": plan} | before, "empty", (*THROUGHPUT, *shown))
 
 
 def shards(plan: Plan, counts: Iterable[int]) -> Comparison:
     """Compare numbers of orchestrators."""
     sides = {
-        f"{count} shard{'s' if count > 1 else ''}": _changed(
+        f"{count} shard{'s' if count > 1 else ''}": replace(
             plan, settings=[*plan.settings, f"shards={count}"]
         )
         for count in counts
@@ -107,31 +92,20 @@ def latency(plan: Plan, capacity_per_s: float) -> Comparison:
     """Measure latency one at a time, with 16 in flight, and in an open loop at half capacity."""
     few = min(plan.orders, 2_000)
     sides = {
-        "alone": _changed(
+        "alone": replace(
             plan, concurrency=ONE_IN_FLIGHT, orders=few, warm_up=min(plan.warm_up, 200)
         ),
-        f"{FEW_IN_FLIGHT} in flight": _changed(plan, concurrency=FEW_IN_FLIGHT),
-        f"open loop, {capacity_per_s / 2:,.0f}/s": _changed(plan, rate_per_s=capacity_per_s / 2),
+        f"{FEW_IN_FLIGHT} in flight": replace(plan, concurrency=FEW_IN_FLIGHT),
+        f"open loop, {capacity_per_s / 2:,.0f}/s": replace(plan, rate_per_s=capacity_per_s / 2),
     }
-    return Comparison(
-        sides,
-        "",
-        (
-            "orders_per_s",
-            "latency_ms.mean",
-            "latency_ms.p50",
-            "latency_ms.p90",
-            "latency_ms.p99",
-            "latency_ms.p999",
-            "lateness_ms.p99",
-        ),
-    )
+    latencies = (f"latency_ms.{name}" for name in ("mean", "p50", "p90", "p99", "p999"))
+    return Comparison(sides, "", ("orders_per_s", *latencies, "lateness_ms.p99"))
 
 
 def memory(plan: Plan) -> Comparison:
     """Measure every actor's memory after N orders, and after ten times as many."""
     return Comparison(
-        {"raytx": _changed(plan, further=9 * (plan.orders + plan.warm_up))},
+        {"raytx": replace(plan, further=9 * (plan.orders + plan.warm_up))},
         "",
         ("orders_per_s", "rss_growth_most"),
     )
@@ -140,7 +114,7 @@ def memory(plan: Plan) -> Comparison:
 def recovery(plan: Plan) -> Comparison:
     """Measure the recovery of a shard that is killed with all orders open."""
     return Comparison(
-        {"raytx": _changed(plan, kill=True)},
+        {"raytx": replace(plan, kill=True)},
         "",
         (
             "open_at_kill",
@@ -152,10 +126,6 @@ def recovery(plan: Plan) -> Comparison:
             "rss_bytes_per_open.shard-0",
         ),
     )
-
-
-def _changed(plan: Plan, **changes: object) -> Plan:
-    return msgspec.structs.replace(plan, **changes)
 
 
 Progress = Callable[[str], None]
@@ -193,13 +163,8 @@ class Preparation:
         undo: ExitStack,
         run: Execute = execute,
     ) -> None:
-        self._plan, self._asked, self._progress, self._undo, self._run = (
-            plan,
-            asked,
-            progress,
-            undo,
-            run,
-        )
+        self._plan, self._asked, self._run = plan, asked, run
+        self._progress, self._undo = progress, undo
 
     def comparison(self, name: str) -> Comparison:
         """Return the comparison of that name, ready to run.
@@ -243,9 +208,7 @@ class Preparation:
             size = write_history(data, count, plan=plan, span_ms=span_ms, progress=self._progress)
             self._progress(f"{count:,} transactions written, {size:,.0f} bytes on disk each")
             directories[count] = str(data)
-        retaining = msgspec.structs.replace(
-            plan, settings=[*plan.settings, f"retention_ms={span_ms}"]
-        )
+        retaining = replace(plan, settings=[*plan.settings, f"retention_ms={span_ms}"])
         return history(retaining, directories)
 
     def _latency(self) -> Comparison:

@@ -66,21 +66,35 @@ def look(statuses: Sequence[Mapping[str, Any]], data: Path, app: App) -> Snapsho
             process = psutil.Process(status["pid"])
             rss[status["name"]] = process.memory_info().rss
             written[status["name"]] = process.io_counters().write_bytes
-    commits, size, oldest_ms = {}, {}, {}
-    for name, path in database_paths(data, app).items():
-        commits[name], size[name] = _commits_and_size(path)
-        oldest = _oldest(path, "transactions" if name == LOG_ROLE else "ledger")
-        if oldest is not None:
-            oldest_ms[name] = began_ms_of(oldest)
-    return Snapshot(rss, written, commits, size, _appends(DataDirectory(data).log_path), oldest_ms)
-
-
-def database_paths(data: Path, app: App) -> dict[str, Path]:
-    """Return the databases of a data directory, by role."""
     directory = DataDirectory(data)
-    return {LOG_ROLE: directory.log_path} | {
-        service.name: directory.service_path(service.name) for service in app.services
+    paths = {LOG_ROLE: directory.log_path} | {
+        one: directory.service_path(one) for one in app.by_service
     }
+    commits, size, oldest_ms = {}, {}, {}
+    for name, path in paths.items():
+        commits[name] = int(select_value(path, "SELECT value FROM meta WHERE name = 'sequence'"))
+        size[name] = select_value(path, "PRAGMA page_count") * select_value(
+            path, "PRAGMA page_size"
+        )
+        table = "transactions" if name == LOG_ROLE else "ledger"
+        if oldest := select_value(path, f"SELECT min(txn) FROM {table}"):  # noqa: S608 - constants
+            oldest_ms[name] = began_ms_of(oldest)
+    appends = select_value(directory.log_path, "SELECT COALESCE(SUM(last_sequence), 0) FROM shards")
+    return Snapshot(rss, written, commits, size, appends, oldest_ms)
+
+
+def select_value(database: Path, query: str, *values: object) -> Any:
+    with closing(open_reader(database)) as connection:
+        return connection.execute(query, values).fetchone()[0]
+
+
+def event_times_s(data: Path, name: str) -> Iterator[float]:
+    """Yield the Unix time of each event with this name in a data directory's logs."""
+    for path in (data / "logs").glob("*.jsonl"):
+        for line in path.read_text().splitlines():
+            # Parse only the few lines that matter
+            if f'"{name}"' in line and (event := json.loads(line)).get("event") == name:
+                yield datetime.fromisoformat(event["time"]).timestamp()
 
 
 def figures(before: Snapshot, after: Snapshot, orders: int) -> dict[str, float]:
@@ -112,19 +126,10 @@ def memory(snapshot: Snapshot, prefix: str) -> dict[str, float]:
     return {f"{prefix}.{name}": rss / MB for name, rss in snapshot.rss.items()}
 
 
-def committed_since(log: Path, saga: str, since_ms: int) -> int:
-    """Return the number of committed transactions of a saga since a time (Unix ms), by the log."""
-    with closing(open_reader(log)) as connection:
-        row = connection.execute(
-            "SELECT COUNT(*) FROM transactions WHERE txn >= ? AND saga = ? AND state IN (?, ?)",
-            (oldest_id(since_ms), saga, State.COMMITTING.value, State.COMMITTED.value),
-        ).fetchone()
-    return int(row[0])
-
-
 def size_of(data: Path) -> int:
     """Return the bytes of a directory's files, without the space reserved for a full disk."""
-    return sum(file.stat().st_size for file in _files(data) if not file.name.endswith(".ballast"))
+    files = (path for path in data.rglob("*") if path.is_file() and path.suffix != ".ballast")
+    return sum(file.stat().st_size for file in files)
 
 
 class ProcessMeter:
@@ -169,36 +174,8 @@ def daemons(servers: Iterable[int]) -> list[int]:
     return found
 
 
-def _files(data: Path) -> Iterable[Path]:
-    return (path for path in data.rglob("*") if path.is_file())
-
-
 def _grown(before: Mapping[str, int], after: Mapping[str, int]) -> int:
     return sum(after[name] - before[name] for name in before.keys() & after.keys())
-
-
-def _commits_and_size(path: Path) -> tuple[int, int]:
-    with closing(open_reader(path)) as connection:
-        (sequence,) = connection.execute(
-            "SELECT value FROM meta WHERE name = 'sequence'"
-        ).fetchone()
-        (pages,) = connection.execute("PRAGMA page_count").fetchone()
-        (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-    return int(sequence), int(pages) * int(page_bytes)
-
-
-def _oldest(path: Path, table: str) -> str | None:
-    with closing(open_reader(path)) as connection:
-        (oldest,) = connection.execute(f"SELECT min(txn) FROM {table}").fetchone()  # noqa: S608 - of two constants
-    return None if oldest is None else str(oldest)
-
-
-def _appends(log: Path) -> int:
-    with closing(open_reader(log)) as connection:
-        (appends,) = connection.execute(
-            "SELECT COALESCE(SUM(last_sequence), 0) FROM shards"
-        ).fetchone()
-    return int(appends)
 
 
 def _is_worker(process: psutil.Process) -> bool:
@@ -220,16 +197,22 @@ def check_stored(
     measured: Measured, data: Path, app: Any, *, began_ms: int, committed: int
 ) -> None:
     """Check that the audit is ok, and that the log has committed what clients got as committed."""
-    audited = audit(data, app)
-    if not audited.ok:
-        mark_invalid(
-            measured, f"the audit found violations: {audited.to_json().get('first_violation')}"
-        )
-    stored = committed_since(DataDirectory(data).log_path, PLACE_ORDER, began_ms)
+    check_audit(measured, data, app)
+    stored = select_value(
+        DataDirectory(data).log_path,
+        "SELECT COUNT(*) FROM transactions WHERE txn >= ? AND saga = ? AND state IN (?, ?)",
+        *(oldest_id(began_ms), PLACE_ORDER, State.COMMITTING.value, State.COMMITTED.value),
+    )
     if stored != committed:
         mark_invalid(
             measured, f"clients received {committed} orders as committed, the log has {stored}"
         )
+
+
+def check_audit(measured: Measured, data: Path, app: App) -> None:
+    if not (audited := audit(data, app)).ok:
+        violation = audited.to_json().get("first_violation")
+        mark_invalid(measured, f"the audit found violations: {violation}")
 
 
 def check_balances(measured: Measured, *, adds_up: bool) -> None:
@@ -271,7 +254,7 @@ def check_transport(measured: Measured, data: Path, began_ms: int) -> None:
 
     Events of earlier runs on the same data directory do not count.
     """
-    indirect = sum(1 for event in _events(data, began_ms) if event.get("event") == INDIRECT)
+    indirect = sum(at_s * 1_000 >= began_ms for at_s in event_times_s(data, INDIRECT))
     measured.figures[INDIRECT] = float(indirect)
     if indirect:
         mark_invalid(
@@ -283,13 +266,3 @@ def mark_invalid(measured: Measured, why: str) -> None:
     """Mark the run as not valid."""
     measured.ok = False
     measured.notes.append(why)
-
-
-def _events(data: Path, since_ms: int) -> Iterator[dict[str, Any]]:
-    for path in (data / "logs").glob("*.jsonl"):
-        for line in path.read_text().splitlines():
-            # Parse only the few lines that matter
-            if f'"{INDIRECT}"' in line:
-                event = json.loads(line)
-                if datetime.fromisoformat(event["time"]).timestamp() * 1_000 >= since_ms:
-                    yield event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from benchmarks.run_plan import Plan
+from benchmarks.run_plan import Measured, Plan
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver, Port
 from raytx.loadgen.clients.measurements import Tally
@@ -17,6 +17,8 @@ SEED_CONCURRENCY = 8
 WEEK_MS = 7 * 24 * 3_600_000
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 LATENESS = {"p99": 99.0, "max": 100.0}
+
+Progress = Callable[[Tally, int], None]
 
 
 def workload_of(plan: Plan) -> Workload:
@@ -59,16 +61,6 @@ class OrderRange:
         """Do nothing: the tally counts the outcomes."""
 
 
-def load_seed_data(port: Port, workload: Workload) -> None:
-    """Load the stock and credit that the run needs.
-
-    Raises:
-        DefiniteError: they could not be loaded; no order was placed.
-    """
-    feed = SeedDataFeed(workload.run, workload.seed_inputs())
-    Driver(port, feed, concurrency=SEED_CONCURRENCY, patience_s=PATIENCE_S).run()
-
-
 def place(
     port: Port,
     workload: Workload,
@@ -76,7 +68,7 @@ def place(
     count: int,
     concurrency: int,
     *,
-    progress: Callable[[Tally, int], None] | None = None,
+    progress: Progress | None = None,
 ) -> Tally:
     """Place some of the orders in a closed loop."""
     feed = OrderRange(workload, first, count)
@@ -86,11 +78,7 @@ def place(
 
 
 def measure(
-    port: Port,
-    workload: Workload,
-    plan: Plan,
-    *,
-    progress: Callable[[Tally, int], None] | None = None,
+    port: Port, workload: Workload, plan: Plan, *, progress: Progress | None = None
 ) -> Tally:
     """Place the measured orders, in a closed or open loop as the plan says."""
     if not plan.rate_per_s:
@@ -130,3 +118,24 @@ def lateness_ms(tally: Tally) -> dict[str, float]:
 
 def _arrivals(plan: Plan) -> Arrivals:
     return Arrivals(plan.rate_per_s, plan.orders / plan.rate_per_s, plan.seed)
+
+
+def warm_up(port: Port, workload: Workload, plan: Plan) -> int:
+    """Load the seed data, place the warm-up orders, and return how many of them committed."""
+    feed = SeedDataFeed(workload.run, workload.seed_inputs())
+    Driver(port, feed, concurrency=SEED_CONCURRENCY, patience_s=PATIENCE_S).run()
+    if not plan.warm_up:
+        return 0
+    return counts_of(place(port, workload, 0, plan.warm_up, plan.concurrency))[1]
+
+
+def summarize(tally: Tally, cpu_us_per_order: dict[str, float]) -> Measured:
+    count, committed = counts_of(tally)
+    return Measured(
+        ok=True,
+        orders=count,
+        committed=committed,
+        wall_s=tally.wall_s,
+        latency_ms=latency_ms(tally),
+        cpu_us_per_order=cpu_us_per_order,
+    )

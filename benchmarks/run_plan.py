@@ -26,14 +26,7 @@ class System(StrEnum):
     DBOS_POSTGRES_THREADS = "dbos-postgres-threads"
 
 
-ON_DBOS = frozenset(
-    {
-        System.DBOS_SQLITE,
-        System.DBOS_SQLITE_THREADS,
-        System.DBOS_POSTGRES,
-        System.DBOS_POSTGRES_THREADS,
-    }
-)
+ON_DBOS = frozenset(system for system in System if system.startswith("dbos-"))
 ON_POSTGRES = frozenset({System.DBOS_POSTGRES, System.DBOS_POSTGRES_THREADS})
 
 

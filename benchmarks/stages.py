@@ -86,13 +86,8 @@ class Stages:
 
     def place(self, inputs: Sequence[dict[str, Any]]) -> None:
         """Place orders and run them until only Ended records are left for the next group."""
-        waiting = deque(
-            [
-                self._timed(
-                    "shard", self._submit, self._timed("client", self._encode_submits, inputs)
-                )
-            ]
-        )
+        submits = self._timed("client", self._encode_submits, inputs)
+        waiting = deque([self._timed("shard", self._submit, submits)])
         while waiting:
             effects = waiting.popleft()
             records = [*self._lazy, *effects.records]
@@ -104,19 +99,11 @@ class Stages:
                 waiting.append(self._timed("shard", self._stored, records, results))
             for service, commands in effects.commands.items():
                 request = self._timed("shard", self._command, commands)
-                waiting.append(
-                    self._timed(
-                        "shard",
-                        self._replies_received,
-                        self._timed(service, self._serve, service, request),
-                    )
-                )
+                replies = self._timed(service, self._serve, service, request)
+                waiting.append(self._timed("shard", self._replies_received, replies))
             if effects.outcomes:
-                self._timed(
-                    "client",
-                    self._read_outcomes,
-                    self._timed("shard", self._send_outcomes, effects),
-                )
+                outcomes = self._timed("shard", self._send_outcomes, effects)
+                self._timed("client", self._read_outcomes, outcomes)
 
     def _timed(self, stage: str, work: Callable[..., T], *arguments: Any) -> T:
         began_s = time.thread_time()
@@ -126,18 +113,13 @@ class Stages:
             self.cpu_s[stage] += time.thread_time() - began_s
 
     def _encode_submits(self, inputs: Sequence[dict[str, Any]]) -> bytes:
-        return encode(
-            ClientBatch(
-                SCHEMA_VERSION,
-                "client",
-                [
-                    SubmitRequest(
-                        number, data["order_id"], self._saga.name, self._saga.encode_input(data), 0
-                    )
-                    for number, data in enumerate(inputs)
-                ],
+        submits = [
+            SubmitRequest(
+                number, data["order_id"], self._saga.name, self._saga.encode_input(data), 0
             )
-        )
+            for number, data in enumerate(inputs)
+        ]
+        return encode(ClientBatch(SCHEMA_VERSION, "client", submits))
 
     def _submit(self, payload: bytes) -> Effects:
         batch = _decode(payload, type=ClientBatch)
@@ -225,8 +207,7 @@ def measure(count: int, group: int) -> dict[str, float]:
 
 def _staged(data: Path, workload: Workload, groups: int, group: int) -> dict[str, float]:
     with BaselineStores(data, lambda: time.time_ns() // 1_000_000) as stores:
-        for number, seed in enumerate(workload.seed_inputs()):
-            stores.load_seed_data(f"{workload.run}-books-{number}", seed)
+        stores.seed(workload)
         stages = Stages(stores)
         for number in range(WARM_UP_GROUPS + groups):
             if number == WARM_UP_GROUPS:

@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 from benchmarks.orders import WEEK_MS
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.store import Retention, Store
+from raytx.loadgen.workloads.workload import Workload
 from raytx.orchestrator.core.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key
 from raytx.orchestrator.core.messages import SCHEMA_VERSION, Command, Kind, Status
 from raytx.orchestrator.core.records import (
@@ -83,12 +83,7 @@ class BaselineStores:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._closing.close()
 
     def new_id(self, key: str, at_ms: int) -> str:
@@ -126,10 +121,12 @@ class BaselineStores:
             ],
         )
         (reply,) = self.log.append([request], self.now_ms())
-        assert all(result.status is AppendStatus.STORED for result in reply.results), reply.results[
-            :1
-        ]
+        assert all(one.status is AppendStatus.STORED for one in reply.results), reply.results[:1]
         return reply.results
+
+    def seed(self, workload: Workload) -> None:
+        for number, data in enumerate(workload.seed_inputs()):
+            self.load_seed_data(f"{workload.run}-books-{number}", data)
 
     def load_seed_data(self, key: str, data: dict[str, Any]) -> None:
         """Run one seed data transaction through the services' handlers."""
@@ -137,36 +134,20 @@ class BaselineStores:
         model = saga.validate_input(data)
         begun = self.begun(saga, key, saga.encode_input(data), "", self.now_ms())
         self.append([begun])
-        commands = [
-            (
-                step.service,
-                Command(
-                    begun.transaction,
-                    step.name,
-                    Kind.PREPARE,
-                    1,
-                    self.epochs[partition_of_key(key)],
-                    step.operation,
-                    encode_plain(step.request(Context(begun.transaction, model, {}))),
-                ),
-            )
-            for step in saga.steps
-        ]
-        self._handle(commands, Status.YES)
-        self.append([Decided(begun.transaction, Decision.COMMIT, self.now_ms())])
-        self._handle(
-            [
-                (service, Command(c.transaction, c.step, Kind.COMMIT, 1, c.epoch, c.operation))
-                for service, c in commands
-            ],
-            Status.ACK,
-        )
+        txn, epoch = begun.transaction, self.epochs[partition_of_key(key)]
+        for step in saga.steps:
+            request = encode_plain(step.request(Context(txn, model, {})))
+            prepare = Command(txn, step.name, Kind.PREPARE, 1, epoch, step.operation, request)
+            self._handle(step.service, prepare, Status.YES)
+        self.append([Decided(txn, Decision.COMMIT, self.now_ms())])
+        for step in saga.steps:
+            commit = Command(txn, step.name, Kind.COMMIT, 1, epoch, step.operation)
+            self._handle(step.service, commit, Status.ACK)
         self.append([Ended(begun.transaction, self.now_ms())])
 
-    def _handle(self, commands: Sequence[tuple[str, Command]], expected: Status) -> None:
-        for name, command in commands:
-            service: Any = self.app.by_service[name]
-            runner = BatchRunner(name, service.bound, self.services[name])
-            (outcome,) = runner.run([Work(command, "")], Retention(), self.now_ms())
-            assert outcome.reply is not None
-            assert outcome.reply.status is expected, outcome.reply
+    def _handle(self, name: str, command: Command, expected: Status) -> None:
+        service: Any = self.app.by_service[name]
+        runner = BatchRunner(name, service.bound, self.services[name])
+        (outcome,) = runner.run([Work(command, "")], Retention(), self.now_ms())
+        assert outcome.reply is not None
+        assert outcome.reply.status is expected, outcome.reply

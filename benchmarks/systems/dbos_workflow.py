@@ -188,29 +188,16 @@ def _measure(
 ) -> Measured:
     workload = orders.workload_of(plan)
     with port:
-        orders.load_seed_data(port, workload)
-        committed = 0
-        if plan.warm_up:
-            committed += orders.counts_of(
-                orders.place(port, workload, 0, plan.warm_up, plan.concurrency)
-            )[1]
+        warm = orders.warm_up(port, workload, plan)
         before = server.cpu_s() if server else 0.0
         meter = ProcessMeter({})
         tally = orders.measure(port, workload, plan)
-        count, measured_commits = orders.counts_of(tally)
+        count, committed = orders.counts_of(tally)
         cost = meter.cost(count)
         if server:
             cost["postgres"] = (server.cpu_s() - before) * 1e6 / max(count, 1)
-    committed += measured_commits
-    measured = Measured(
-        ok=True,
-        orders=count,
-        committed=measured_commits,
-        wall_s=tally.wall_s,
-        latency_ms=orders.latency_ms(tally),
-        cpu_us_per_order=cost,
-    )
-    inspection.check_balances(measured, adds_up=shop.adds_up(committed))
+    measured = orders.summarize(tally, cost)
+    inspection.check_balances(measured, adds_up=shop.adds_up(warm + committed))
     inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured
 

@@ -16,14 +16,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from benchmarks import orders
-from benchmarks.inspection import size_of
+from benchmarks.inspection import check_audit, size_of
 from benchmarks.run_plan import Measured, Plan, data_directory
 from benchmarks.stores import BaselineStores
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.actors.runtime.store import Store
 from raytx.actors.shop import card_fingerprint
 from raytx.loadgen.clients.cpu_usage import CLIENT
-from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.ids import fingerprint_of
 from raytx.orchestrator.core.records import Begun, Decided, Decision, Ended
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
@@ -37,26 +36,22 @@ def run(plan: Plan) -> Measured:
     ]
     with data_directory(plan) as data:
         with BaselineStores(data, _now_ms) as stores:
-            for number, seed in enumerate(workload.seed_inputs()):
-                stores.load_seed_data(f"{workload.run}-books-{number}", seed)
+            stores.seed(workload)
             writer = OrderWriter(stores)
             # As the actors do: otherwise garbage collection of the prepared orders takes a fifth of
             # the time
             collect_garbage_rarely()
             _write(writer, placed[: plan.warm_up], plan.concurrency)
             wall_s, cpu_s = _write(writer, placed[plan.warm_up :], plan.concurrency)
-            app = stores.app
-        audited = audit(data, app)
-    return Measured(
-        ok=audited.ok,
-        orders=plan.orders,
-        committed=plan.orders,
-        wall_s=wall_s,
-        cpu_us_per_order={CLIENT: cpu_s * 1e6 / plan.orders},
-        notes=[]
-        if audited.ok
-        else [f"the audit found violations: {audited.to_json().get('first_violation')}"],
-    )
+        measured = Measured(
+            ok=True,
+            orders=plan.orders,
+            committed=plan.orders,
+            wall_s=wall_s,
+            cpu_us_per_order={CLIENT: cpu_s * 1e6 / plan.orders},
+        )
+        check_audit(measured, data, stores.app)
+    return measured
 
 
 def _write(writer: OrderWriter, placed: list[dict[str, Any]], group: int) -> tuple[float, float]:
@@ -104,8 +99,7 @@ def write_history(
     clock.written = -2 * transactions
     with BaselineStores(data, clock.now_ms, span_ms) as stores:
         clock.written = 0
-        for number, seed in enumerate(workload.seed_inputs()):
-            stores.load_seed_data(f"{workload.run}-books-{number}", seed)
+        stores.seed(workload)
         writer = OrderWriter(stores)
         for first in range(0, transactions, GROUP):
             count = min(GROUP, transactions - first)
@@ -264,9 +258,8 @@ class OrderWriter:
         touched: dict[str, dict[str, Any]] = {}
         values: Values = {}
         for one in placed:
-            account = touched[f"account/{one.content.customer}"] = self._accounts[
-                f"account/{one.content.customer}"
-            ]
+            key = f"account/{one.content.customer}"
+            account = touched[key] = self._accounts[key]
             account["held_minor"] += one.content.amount_minor
             values[f"payment/{one.content.order_id}"] = _encode(
                 {"phase": "HELD", **one.content.payment}
@@ -278,9 +271,8 @@ class OrderWriter:
         values: Values = {}
         for one in placed:
             amount = one.content.amount_minor
-            account = touched[f"account/{one.content.customer}"] = self._accounts[
-                f"account/{one.content.customer}"
-            ]
+            key = f"account/{one.content.customer}"
+            account = touched[key] = self._accounts[key]
             account["held_minor"] -= amount
             account["balance_minor"] -= amount
             account["captured_minor"] += amount
@@ -374,12 +366,8 @@ class OrderContent(NamedTuple):
 
 def content_of(order: Mapping[str, Any]) -> OrderContent:
     """Return what an order (the input of place_order) leaves."""
-    order_id, customer, amount, currency = (
-        order["order_id"],
-        order["customer"],
-        order["amount_minor"],
-        order["currency"],
-    )
+    order_id, customer = order["order_id"], order["customer"]
+    amount, currency = order["amount_minor"], order["currency"]
     units: dict[str, int] = {}
     costs: dict[str, list[list[int]]] = {}
     for line in order["lines"]:

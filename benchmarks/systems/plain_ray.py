@@ -91,29 +91,15 @@ def _measure(plan: Plan) -> Measured:
     saga = Saga(actors)
     workload = orders.workload_of(plan)
     with AsyncPort({OPEN_BOOKS: saga.load_seed_data, PLACE_ORDER: saga.place_order}) as port:
-        orders.load_seed_data(port, workload)
-        committed = 0
-        if plan.warm_up:
-            committed += orders.counts_of(
-                orders.place(port, workload, 0, plan.warm_up, plan.concurrency)
-            )[1]
+        warm = orders.warm_up(port, workload, plan)
         meter = ProcessMeter(_pids(actors) | {RAY: daemons(_servers())})
         tally = orders.measure(port, workload, plan)
-        count, measured_commits = orders.counts_of(tally)
+        count, committed = orders.counts_of(tally)
         cost = meter.cost(count)
-        ray_cost = cost.pop(RAY)
-    adds_up = ray.get(
-        [actor.adds_up.remote(committed + measured_commits) for actor in actors.values()]
-    )
-    measured = Measured(
-        ok=True,
-        orders=count,
-        committed=measured_commits,
-        wall_s=tally.wall_s,
-        latency_ms=orders.latency_ms(tally),
-        cpu_us_per_order=cost,
-        figures={"ray_cpu_us_per_order": ray_cost},
-    )
+    adds_up = ray.get([actor.adds_up.remote(warm + committed) for actor in actors.values()])
+    ray_cost = cost.pop(RAY)
+    measured = orders.summarize(tally, cost)
+    measured.figures["ray_cpu_us_per_order"] = ray_cost
     inspection.check_balances(measured, adds_up=all(adds_up))
     inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured

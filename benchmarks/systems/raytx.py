@@ -2,40 +2,48 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import threading
 import time
-from collections.abc import Mapping
-from contextlib import closing
-from datetime import datetime
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from benchmarks import inspection, orders
-from benchmarks.inspection import MB, RAY, ProcessMeter, Snapshot, daemons, figures, look, memory
+from benchmarks.inspection import (
+    RAY,
+    ProcessMeter,
+    Snapshot,
+    daemons,
+    event_times_s,
+    figures,
+    look,
+    memory,
+    select_value,
+)
 from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, data_directory
+from benchmarks.stores import SHOP
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.workloads.workload import Workload
 from raytx.orchestrator.cli.main import parse_settings
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import LogLevel, Settings
-from raytx.orchestrator.deploy.supervisor.ray_head import wait_for_warm_workers
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.database import open_reader
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
 
-SHOP = "raytx.actors.shop:app"
 STATUS_S = 5.0
-SPARES_S_MAX = 30.0
 END_WAIT_S_MAX = 60.0
+KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
+# Below an order's deadline of 30 s
+OPEN_S_MAX = 25.0
+POLL_S = 0.02
+# A shard allows half of its open transactions to wait for one service
+ROOM = 4
+_COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND saga = 'place_order'"
 
 
 def run(plan: Plan) -> Measured:
@@ -46,79 +54,101 @@ def run(plan: Plan) -> Measured:
         IndefiniteError: E_UNREACHABLE.
         TimeoutError: the deployment did not finish starting; nothing was measured.
     """
-    if plan.kill:
-        return run_kill(plan)
     with data_directory(plan) as data:
-        began_ms = time.time_ns() // 1_000_000
-        began_s = time.perf_counter()
-        with connect(data, app=SHOP, settings=settings_of(plan, data)) as client:
+        began_ms, began_s = time.time_ns() // 1_000_000, time.perf_counter()
+        with connect(data, app=SHOP, settings=_settings(plan, data)) as client:
             start_s = time.perf_counter() - began_s
             # The client's connections log, too
             configure_logging(CLIENT, data, LogLevel.WARNING, stderr=False)
-            run_of = _Run(client, plan, orders.workload_of(plan), data)
-            measured = run_of.measure()
+            run_of = _Run(client, plan, data)
+            measured = run_of.measure_kill() if plan.kill else run_of.measure_load()
             app = client.deployment.app
-        measured.figures |= {"start_s": start_s, "log_open_s": _log_open_s(data)}
         inspection.check_stored(measured, data, app, began_ms=began_ms, committed=run_of.committed)
         inspection.check_outcomes(measured, run_of.asked)
         inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=run_of.all_ended)
-        inspection.check_transport(measured, data, began_ms)
+        if not plan.kill:
+            measured.figures |= {"start_s": start_s, "log_open_s": _log_open_s(data)}
+            inspection.check_transport(measured, data, began_ms)
         return measured
 
 
 class _Run:
-    """The part of a run between the start and the end of the deployment."""
+    """The part of a run between the start and the end of the deployment; it begins warmed up."""
 
-    def __init__(self, client: Client, plan: Plan, workload: Workload, data: Path) -> None:
-        self._client, self._plan, self._workload, self._data = client, plan, workload, data
+    def __init__(self, client: Client, plan: Plan, data: Path) -> None:
+        self._client, self._plan, self._data = client, plan, data
+        self._workload = orders.workload_of(plan)
         self._statuses = partial(client.deployment.statuses, STATUS_S)
-        self.asked, self.committed, self.all_ended = 0, 0, True
-
-    def measure(self) -> Measured:
-        plan, client = self._plan, self._client
-        orders.load_seed_data(client, self._workload)
-        if plan.warm_up:
-            self._count(orders.place(client, self._workload, 0, plan.warm_up, plan.concurrency))
-        # The start of warm workers is not part of an order's cost
-        if not wait_for_warm_workers(SPARES_S_MAX):
-            raise TimeoutError(f"the warm workers were not ready within {SPARES_S_MAX:.0f} s")
+        self.asked, self.all_ended = plan.orders, True
+        self.committed = orders.warm_up(client, self._workload, plan)
         self._wait_until_ended()
-        before = self._look()
-        meter = Meter(self._statuses)
+
+    def measure_load(self) -> Measured:
+        plan, client = self._plan, self._client
+        before, meter = self._look(), Meter(self._statuses)
         processes = ProcessMeter({RAY: daemons(client.deployment.server_pids().values())})
         tally = orders.measure(client, self._workload, plan, progress=lambda *_: meter.sample())
         cost = processes.cost(orders.counts_of(tally)[0])
         # The actors' work after the last outcome is part of the cost; the client only waits
-        # then
         self._wait_until_ended()
-        usage = meter.stop()
-        self._count(tally)
+        measured = summary(tally, meter.stop())
+        self.committed += measured.committed
         self.asked = orders.expected_outcomes(plan, tally)
         after = self._look()
-        measured = summary(tally, usage)
-        measured.cpu_us_per_order[CLIENT], measured.figures["ray_cpu_us_per_order"] = (
-            cost[CLIENT],
-            cost[RAY],
-        )
+        measured.cpu_us_per_order[CLIENT] = cost[CLIENT]
+        measured.figures["ray_cpu_us_per_order"] = cost[RAY]
         measured.figures |= figures(before, after, measured.orders) | memory(after, "rss_mb")
         if plan.further:
             measured.figures |= self._further(after)
+        return measured
+
+    def measure_kill(self) -> Measured:
+        """Hold all orders open by stopping a service, then kill their shard."""
+        pids = {status["name"]: status["pid"] for status in self._statuses()}
+        before, meter = self._look(), Meter(self._statuses)
+        with ThreadPoolExecutor(1, "bench-placing") as thread:
+            os.kill(pids[STOPPED], signal.SIGSTOP)
+            try:
+                placing = thread.submit(self._place_all)
+                self._wait_until_open()
+                while_open, killed_s = self._look(), time.time()
+                os.kill(pids[KILLED], signal.SIGKILL)
+            finally:
+                os.kill(pids[STOPPED], signal.SIGCONT)
+        tally, outcome_s = placing.result()
+        self._wait_until_ended()
+        rest_s = time.time()
+        measured = summary(tally, meter.stop())
+        self.committed += measured.committed
+        served_s = served_again(self._data, killed_s)
+        measured.figures |= {
+            "open_at_kill": float(self._plan.orders),
+            "kill_to_restart_s": served_s - killed_s,
+            "restart_to_last_driven_s": last_prepared(self._data, STOPPED_DATABASE) - served_s,
+            "kill_to_last_outcome_s": outcome_s - killed_s,
+            "restart_to_last_outcome_s": outcome_s - served_s,
+            "restart_to_rest_s": rest_s - served_s,
+        } | memory(while_open, "rss_mb_open")
+        for name in before.rss.keys() & while_open.rss.keys():
+            grown = while_open.rss[name] - before.rss[name]
+            measured.figures[f"rss_bytes_per_open.{name}"] = grown / self._plan.orders
         return measured
 
     def _further(self, before: Snapshot) -> dict[str, float]:
         """Place more orders on the same deployment, and compare the actors' memory."""
         plan = self._plan
         first = plan.warm_up + orders.arriving(plan)
-        self._count(
-            orders.place(self._client, self._workload, first, plan.further, plan.concurrency)
-        )
+        tally = orders.place(self._client, self._workload, first, plan.further, plan.concurrency)
+        self.committed += orders.counts_of(tally)[1]
         self._wait_until_ended()
         after = self._look()
         grown = {f"rss_growth.{name}": after.rss[name] / rss for name, rss in before.rss.items()}
         return memory(after, "rss_mb_further") | grown | {"rss_growth_most": max(grown.values())}
 
-    def _count(self, tally: Tally) -> None:
-        self.committed += orders.counts_of(tally)[1]
+    def _place_all(self) -> tuple[Tally, float]:
+        """Place all orders at once; also return the time of the last outcome, Unix s."""
+        first, count = self._plan.warm_up, self._plan.orders
+        return orders.place(self._client, self._workload, first, count, count), time.time()
 
     def _look(self) -> Snapshot:
         return look(self._statuses(), self._data, self._client.deployment.app)
@@ -126,23 +156,25 @@ class _Run:
     def _wait_until_ended(self) -> None:
         self.all_ended &= wait_until_finished(DataDirectory(self._data), END_WAIT_S_MAX)
 
+    def _wait_until_open(self) -> None:
+        until_s, count = time.monotonic() + OPEN_S_MAX, self._plan.orders
+        while select_value(DataDirectory(self._data).log_path, _COUNT_OPEN) < count:
+            if time.monotonic() > until_s:
+                raise TimeoutError(f"not all of {count} orders were open within {OPEN_S_MAX:.0f} s")
+            time.sleep(POLL_S)
+
 
 def summary(tally: Tally, usage: Usage) -> Measured:
     """Return the counts, times and costs of a run."""
-    count, committed = orders.counts_of(tally)
+    count, _ = orders.counts_of(tally)
     cost = {role: seconds * 1e6 / max(count, 1) for role, seconds in sorted(usage.cpu_s.items())}
     # Moved to the end
     cost[CLIENT] = cost.pop(CLIENT)
-    return Measured(
-        ok=True,
-        orders=count,
-        committed=committed,
-        wall_s=tally.wall_s,
-        latency_ms=orders.latency_ms(tally),
-        cpu_us_per_order=cost,
-        notes=list(usage.notes),
-        figures={"repeats_per_order": tally.repeats / max(count, 1)} | orders.lateness_ms(tally),
-    )
+    measured = orders.summarize(tally, cost)
+    measured.notes += usage.notes
+    measured.figures["repeats_per_order"] = tally.repeats / max(count, 1)
+    measured.figures |= orders.lateness_ms(tally)
+    return measured
 
 
 def _log_open_s(data: Path) -> float:
@@ -152,156 +184,21 @@ def _log_open_s(data: Path) -> float:
     return time.perf_counter() - began_s
 
 
-def settings_of(plan: Plan, data: Path) -> Settings:
-    return parse_settings(plan.settings, DataDirectory(data).settings())
-
-
-KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
-# Below an order's deadline of 30 s
-OPEN_S_MAX = 25.0
-POLL_S = 0.02
-# A shard allows half of its open transactions to wait for one service
-ROOM = 4
-
-
-def run_kill(plan: Plan) -> Measured:
-    """Run one kill.
-
-    Raises:
-        TimeoutError: the orders were not all open in time; nothing was measured.
-    """
-    with data_directory(plan) as data:
-        began_ms = time.time_ns() // 1_000_000
-        with connect(data, app=SHOP, settings=_roomy(plan, data)) as client:
-            workload = orders.workload_of(plan)
-            orders.load_seed_data(client, workload)
-            warm = (
-                orders.counts_of(orders.place(client, workload, 0, plan.warm_up, plan.concurrency))[
-                    1
-                ]
-                if plan.warm_up
-                else 0
-            )
-            wait_until_finished(DataDirectory(data), END_WAIT_S_MAX)
-            kill = _Kill(client, plan, workload, data)
-            measured = kill.measure()
-            app = client.deployment.app
-        inspection.check_stored(
-            measured, data, app, began_ms=began_ms, committed=warm + measured.committed
-        )
-        inspection.check_outcomes(measured, plan.orders)
-        inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=kill.all_ended)
-        return measured
-
-
-class _Kill:
-    """The kill and the recovery."""
-
-    def __init__(self, client: Client, plan: Plan, workload: Workload, data: Path) -> None:
-        self._client, self._plan, self._workload, self._data = client, plan, workload, data
-        self._statuses = partial(client.deployment.statuses, STATUS_S)
-        self.all_ended = False
-
-    def measure(self) -> Measured:
-        pids = {status["name"]: status["pid"] for status in self._statuses()}
-        before = look(self._statuses(), self._data, self._client.deployment.app)
-        meter = Meter(self._statuses)
-        placing = _Placing(self._client, self._workload, self._plan)
-        os.kill(pids[STOPPED], signal.SIGSTOP)
-        try:
-            placing.start()
-            self._wait_until_open()
-            open_ones = look(
-                [s for s in self._statuses() if s["pid"] is not None],
-                self._data,
-                self._client.deployment.app,
-            )
-            killed_s = time.time()
-            os.kill(pids[KILLED], signal.SIGKILL)
-        finally:
-            os.kill(pids[STOPPED], signal.SIGCONT)
-        tally, outcome_s = placing.result()
-        self.all_ended = wait_until_finished(DataDirectory(self._data), END_WAIT_S_MAX)
-        rest_s = time.time()
-        measured = summary(tally, meter.stop())
-        served_s = served_again(self._data, killed_s)
-        measured.figures |= {
-            "open_at_kill": float(self._plan.orders),
-            "kill_to_restart_s": served_s - killed_s,
-            "restart_to_last_driven_s": last_prepared(self._data, STOPPED_DATABASE) - served_s,
-            "kill_to_last_outcome_s": outcome_s - killed_s,
-            "restart_to_last_outcome_s": outcome_s - served_s,
-            "restart_to_rest_s": rest_s - served_s,
-        } | self._per_open(before.rss, open_ones.rss)
-        return measured
-
-    def _per_open(self, before: Mapping[str, int], now: Mapping[str, int]) -> dict[str, float]:
-        """Return the memory per open transaction, by actor."""
-        return {
-            f"rss_bytes_per_open.{name}": (now[name] - rss) / self._plan.orders
-            for name, rss in before.items()
-            if name in now
-        } | {f"rss_mb_open.{name}": rss / MB for name, rss in now.items()}
-
-    def _wait_until_open(self) -> None:
-        until_s = time.monotonic() + OPEN_S_MAX
-        # Never set, only waited for: the log's file gives no notice when it changes
-        pause = threading.Event()
-        while _open_count(DataDirectory(self._data).log_path) < self._plan.orders:
-            if time.monotonic() > until_s:
-                raise TimeoutError(
-                    f"not all of {self._plan.orders} orders were open within {OPEN_S_MAX:.0f} s"
-                )
-            pause.wait(POLL_S)
-
-
-class _Placing(threading.Thread):
-    """Places all orders at once on a thread of its own, since the driver waits for the outcomes."""
-
-    def __init__(self, client: Client, workload: Workload, plan: Plan) -> None:
-        super().__init__(name="bench-placing", daemon=True)
-        self._work = partial(orders.place, client, workload, plan.warm_up, plan.orders, plan.orders)
-        self._found: Any = None
-        self._ended_s = 0.0
-
-    def run_kill(self) -> None:
-        self._found = self._work()
-        self._ended_s = time.time()
-
-    def result(self) -> tuple[Any, float]:
-        """Return the tally, and the time of the last outcome, Unix s."""
-        self.join()
-        return self._found, self._ended_s
-
-
-def _roomy(plan: Plan, data: Path) -> Settings:
-    settings = settings_of(plan, data)
-    return settings.model_copy(
-        update={"open_transactions_max": max(settings.open_transactions_max, ROOM * plan.orders)}
-    )
-
-
-def _open_count(log: Path) -> int:
-    with closing(open_reader(log)) as connection:
-        (count,) = connection.execute(
-            "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND saga = 'place_order'"
-        ).fetchone()
-    return int(count)
+def _settings(plan: Plan, data: Path) -> Settings:
+    settings = parse_settings(plan.settings, DataDirectory(data).settings())
+    open_max = max(settings.open_transactions_max, ROOM * plan.orders if plan.kill else 0)
+    return settings.model_copy(update={"open_transactions_max": open_max})
 
 
 def last_prepared(data: Path, service: str) -> float:
     """Return when a service got the last of its prepares, Unix s: then all orders run again."""
-    with closing(open_reader(DataDirectory(data).service_path(service))) as connection:
-        (newest_ms,) = connection.execute("SELECT MAX(prepared_ms) FROM ledger").fetchone()
-    return float(newest_ms) / 1_000
+    path = DataDirectory(data).service_path(service)
+    return float(select_value(path, "SELECT MAX(prepared_ms) FROM ledger")) / 1_000
 
 
 def served_again(data: Path, after_s: float) -> float:
     """Return when the log assigned the partitions to the successor, Unix s: then it serves."""
-    for path in (data / "logs").glob("log-*.jsonl"):
-        for line in path.read_text().splitlines():
-            event = json.loads(line)
-            at_s = datetime.fromisoformat(event["time"]).timestamp()
-            if event["event"] == "partitions_taken" and at_s > after_s:
-                return at_s
+    for at_s in event_times_s(data, "partitions_taken"):
+        if at_s > after_s:
+            return at_s
     raise TimeoutError(f"{KILLED} did not serve again")

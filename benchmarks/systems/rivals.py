@@ -7,7 +7,6 @@ import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import blake2b
-from types import TracebackType
 from typing import Any, Self
 
 import uvloop
@@ -21,11 +20,7 @@ Place = Callable[[str, dict[str, Any]], str]
 
 
 class AsyncPort:
-    """A driver's `Port` that runs each order as a coroutine on an event loop of its own.
-
-    Args:
-        sagas: by name, the function that runs an order.
-    """
+    """A driver's `Port` that runs each order as a coroutine on an event loop of its own."""
 
     def __init__(self, sagas: Mapping[str, PlaceAsync]) -> None:
         self._sagas = sagas
@@ -39,12 +34,7 @@ class AsyncPort:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
@@ -84,12 +74,7 @@ class ThreadedPort:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._pool.shutdown()
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
@@ -213,10 +198,6 @@ class Parcels:
             f"T{blake2b(order_id.encode(), digest_size=6).hexdigest().upper()}"
         )
         return self._tracking[order_id]
-
-    def cancel(self, order_id: str) -> None:
-        """Revert `create`."""
-        self._tracking.pop(order_id, None)
 
     def adds_up(self, orders: int) -> bool:
         """Return whether there are that many shipments."""
