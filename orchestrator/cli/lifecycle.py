@@ -28,7 +28,8 @@ from raytx.orchestrator.cli.output import (
     report_errors,
 )
 from raytx.orchestrator.core.settings import LogLevel, Settings, make_settings
-from raytx.orchestrator.deploy.start_stop import bring_down, refuse_embedded
+from raytx.orchestrator.deploy import start_stop
+from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -43,6 +44,17 @@ Address = Annotated[
     str | None,
     typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),
 ]
+Dashboard = Annotated[bool, typer.Option(help="Start Ray's dashboard with the Ray head.")]
+Foreground = Annotated[
+    bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
+]
+Level = Annotated[
+    LogLevel | None, typer.Option(case_sensitive=False, help="Lowest level in the log files.")
+]
+Assignments = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="NAME=VALUE", help="Any other setting; repeatable."),
+]
 DRAIN_S_DEFAULT = 60.0
 _LISTED_MAX = 20
 
@@ -55,19 +67,10 @@ def up(
     shards: Shards = None,
     address: Address = None,
     working_dir: WorkingDir = None,
-    dashboard: Annotated[
-        bool, typer.Option(help="Start Ray's dashboard with the Ray head.")
-    ] = True,
-    foreground: Annotated[
-        bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
-    ] = False,
-    log_level: Annotated[
-        LogLevel | None, typer.Option(case_sensitive=False, help="Lowest level in the log files.")
-    ] = None,
-    setting: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="NAME=VALUE", help="Any other setting; repeatable."),
-    ] = None,
+    dashboard: Dashboard = True,
+    foreground: Foreground = False,
+    log_level: Level = None,
+    setting: Assignments = None,
     as_json: Json = False,
 ) -> None:
     """Start a deployment on a data directory, and return once it is ready.
@@ -76,10 +79,6 @@ def up(
 
     Example: raytx up --data orders --app shop.orders:app --shards 2
     """
-    # Commands import what only they need, so that each starts quickly.
-    from raytx.orchestrator.deploy.code_copy import add_deployed_code  # noqa: PLC0415
-    from raytx.orchestrator.deploy.start_stop import bring_up, forward_signals  # noqa: PLC0415
-
     with report_errors(as_json=as_json):
         place = place_at(data)
         folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
@@ -93,7 +92,7 @@ def up(
             print_note(f"{path} is not found here: running the copy in {place.path}/code")
         began_s = time.monotonic()
         with output.progress_messages() as progress:
-            record, keeper = bring_up(
+            record, supervisor = start_stop.bring_up(
                 place,
                 path,
                 settings,
@@ -114,7 +113,7 @@ def up(
                 "give --app MODULE:ATTRIBUTE and another --data directory"
             )
         if foreground:
-            raise typer.Exit(forward_signals(keeper))
+            raise typer.Exit(start_stop.forward_signals(supervisor))
 
 
 def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) -> Settings:
@@ -210,7 +209,7 @@ def down(
         place = place_at(data)
         with output.progress_messages() as progress:
             report = _drain(place, timeout, progress) if drain else None
-            stopped = bring_down(place, progress)
+            stopped = start_stop.bring_down(place, progress)
     text = f"stopped the deployment on {place.data}" if stopped else f"nothing runs on {place.data}"
     result: dict[str, Any] = {"data": place.data, "stopped": stopped}
     if report is not None:
@@ -225,7 +224,7 @@ def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> D
     record = place.running()
     if record is None:
         return None
-    refuse_embedded(place, record)
+    start_stop.refuse_embedded(place, record)
     from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
     from raytx.orchestrator.deploy.drain import drain  # noqa: PLC0415
 

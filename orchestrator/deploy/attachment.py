@@ -6,8 +6,6 @@ They find it by its data directory and reach it by its gateway, without Ray.
 from __future__ import annotations
 
 import contextlib
-import os
-import select
 import sys
 import threading
 import time
@@ -36,14 +34,13 @@ from raytx.orchestrator.rpc.gateway import Call
 from raytx.orchestrator.runtime.app import App, load_app, same_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import ask_to_end, is_alive, is_local
+from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from raytx.orchestrator.rpc.framing import Payload
     from raytx.orchestrator.runtime.input_shape import Shape
-    from raytx.orchestrator.storage.processes import ProcessId
 
 # How long an embedded deployment takes to end, once no program uses it
 END_S_MAX = 40.0
@@ -189,10 +186,7 @@ class Deployment:
 
     def wait_for_end(self) -> None:
         """Wait until the deployment's process has ended, at most `END_S_MAX`."""
-        with contextlib.suppress(ProcessLookupError), _open_process(self.record.owner) as pidfd:
-            poll = select.poll()
-            poll.register(pidfd, select.POLLIN)
-            poll.poll(END_S_MAX * 1000)
+        wait_for_exit(self.record.owner, END_S_MAX)
 
     def server_pids(self) -> dict[str, int]:
         """Return the pids of the own head's GCS and raylet by name; empty on a joined cluster."""
@@ -338,20 +332,3 @@ def _wait_while_taken(place: Place) -> None:
     until_s = time.monotonic() + START_S_MAX
     while place.is_taken() and place.running() is None and time.monotonic() < until_s:
         time.sleep(POLL_S)
-
-
-@contextlib.contextmanager
-def _open_process(process: ProcessId) -> Iterator[int]:
-    """Open a pidfd of exactly that process.
-
-    Raises:
-        ProcessLookupError: it has ended.
-    """
-    pidfd = os.pidfd_open(process.pid)
-    try:
-        # Checked after pidfd_open: from here on the pid cannot be reused
-        if not is_alive(process):
-            raise ProcessLookupError
-        yield pidfd
-    finally:
-        os.close(pidfd)

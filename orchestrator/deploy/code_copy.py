@@ -12,7 +12,6 @@ machines through the database.
 
 from __future__ import annotations
 
-import argparse
 import ast
 import hashlib
 import importlib.util
@@ -610,23 +609,16 @@ def _is_changed(file: CopiedFile) -> bool:
         return True
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Import an app, copy its code, and write the result to a file descriptor."""
-    parser = argparse.ArgumentParser(description="Copies an app's code into a data directory.")
-    parser.add_argument("fd", type=int)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("app")
-    parser.add_argument("working_dir", nargs="?")
-    options = parser.parse_args(arguments)
+def _main(pipe: str, data: str, app_path: str, working_dir: str | None = None) -> None:
+    """Import an app, copy its code, and write the result to the pipe."""
     try:
-        answer = _Answer(copy_code(options.data, load_app(options.app), options.working_dir).digest)
+        answer = _Answer(copy_code(Path(data), load_app(app_path), working_dir).digest)
     except RaytxError as error:
         answer = _Answer(error=error.code, message=error.message)
     # The process that waits for the answer may have ended
-    with suppress(OSError), os.fdopen(options.fd, "wb") as file:
+    with suppress(OSError), os.fdopen(int(pipe), "wb") as file:
         file.write(msgspec.json.encode(answer))
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    _main(*sys.argv[1:])

@@ -318,7 +318,9 @@ class _Replay:
         data = self._read("input", _NEW_INPUT, self._saga.decode_input, self._input)
         self._check_complete("input", _NEW_INPUT, data, self._input)
         results = {
-            name: decode_plain(_plain(row.result)) for name, row in self._rows.items() if row.result
+            name: decode_plain(_as_reported(row.result))
+            for name, row in self._rows.items()
+            if row.result
         }
         for step in self._saga.steps:
             known = sorted(self._saga.ancestors[step.name] & set(results))
@@ -353,7 +355,7 @@ class _Replay:
         if row.result:
             what = f"result of step {row.step!r}"
             result = self._read(what, _NEW_OPERATION, operation.read_result, row.result)
-            self._check_complete(what, _NEW_OPERATION, result, _plain(row.result))
+            self._check_complete(what, _NEW_OPERATION, result, _as_reported(row.result))
 
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
         """Before the decision a prepare may be repeated, and must then have the very same bytes."""
@@ -450,7 +452,7 @@ class _Replay:
                 )
 
 
-def _plain(result: bytes) -> bytes:
+def _as_reported(result: bytes) -> bytes:
     """A stored result as its service reports it to the shard."""
     return plain_result(result) if result.startswith(BEGINS_EXACT) else result
 

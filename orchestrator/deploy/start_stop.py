@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -73,24 +73,17 @@ def bring_up(
         IndefiniteError: E_UNREACHABLE: the deployment did not start.
     """
     place.prepare()
-    command = [sys.executable, "-m", "raytx.orchestrator.deploy.supervisor"]
-    command += ["--data", str(place.path), "--app", app_path]
-    command += ["--settings", settings.model_dump_json()]
-    command += ["--working-dir", working_dir] if working_dir else []
-    command += ["--dashboard"] if dashboard else []
-    command += ["--address", address] if address else []
-    command += ["--embedded"] if embedded else []
-    command += ["--code", code] if code else []
-    reading, writing = os.pipe()
-    try:
-        supervisor = _start(
-            [*command, "--report-fd", str(writing)], place, writing, foreground=foreground
-        )
-    except BaseException:
-        os.close(reading)
-        raise
-    finally:
-        os.close(writing)
+    command = supervisor_command(
+        data=place.path,
+        app=app_path,
+        settings=settings.model_dump_json(),
+        working_dir=working_dir,
+        dashboard=dashboard,
+        address=address,
+        embedded=embedded,
+        code=code,
+    )
+    supervisor, reading = _start(command, place, foreground=foreground)
     try:
         _await_serving(reading, supervisor, place, progress, foreground=foreground)
     except BaseException:
@@ -102,6 +95,15 @@ def bring_up(
             ErrorCode.UNREACHABLE, f"the deployment on {place.data} ended as soon as it served"
         )
     return record, supervisor
+
+
+def supervisor_command(**options: object) -> list[str]:
+    """Return a supervisor's command line; options with a false value are left out."""
+    command = [sys.executable, "-m", "raytx.orchestrator.deploy.supervisor"]
+    for name, value in options.items():
+        if value:
+            command += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
+    return command
 
 
 def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
@@ -165,37 +167,35 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
 def forward_signals(supervisor: Supervisor) -> int:
     """Forward SIGTERM and SIGINT to a supervisor until it ends; returns its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: _signal(supervisor))
+        signal.signal(number, lambda *_: supervisor.terminate())
     return supervisor.wait()
 
 
-def _signal(supervisor: Supervisor) -> None:
-    with suppress(ProcessLookupError):
-        supervisor.send_signal(signal.SIGTERM)
-
-
-def _start(command: list[str], place: Place, writing: int, *, foreground: bool) -> Supervisor:
+def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Supervisor, int]:
+    """Return the new process, and the reading end of the pipe that it reports to."""
     entries = [*import_path(), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     environment = supervisor_environment(os.environ, own_head="--address" not in command) | {
         "PYTHONPATH": os.pathsep.join(dict.fromkeys(entry for entry in entries if entry))
     }
-    if foreground:
-        return subprocess.Popen(  # noqa: S603
-            command, env=environment, pass_fds=(writing,), stdin=subprocess.DEVNULL
-        )
-    log = os.open(_log_path(place), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        return subprocess.Popen(  # noqa: S603 - this interpreter, this package
-            command,
+    with ExitStack() as always, ExitStack() as on_failure:
+        reading, writing = os.pipe()
+        always.callback(os.close, writing)
+        on_failure.callback(os.close, reading)
+        log = None
+        if not foreground:
+            log = os.open(_log_path(place), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+            always.callback(os.close, log)
+        supervisor = subprocess.Popen(  # noqa: S603 - this interpreter, this package
+            [*command, "--report-fd", str(writing)],
             env=environment,
             pass_fds=(writing,),
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            start_new_session=True,
+            start_new_session=not foreground,
         )
-    finally:
-        os.close(log)
+        on_failure.pop_all()
+    return supervisor, reading
 
 
 def _log_path(place: Place) -> Path:
@@ -245,7 +245,7 @@ def _tail(path: Path) -> str:
 
 def _give_up(supervisor: Supervisor) -> None:
     """End a supervisor that did not start or is not wanted any more; it cleans up after itself."""
-    _signal(supervisor)
+    supervisor.terminate()
     try:
         supervisor.wait(STOP_S_MAX)
     except subprocess.TimeoutExpired:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raytx.orchestrator.doctor import Finding, Health
+from raytx.orchestrator.doctor import Finding, Health, graded
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import find_url
@@ -55,7 +55,7 @@ def judge(facts: Facts) -> list[Finding]:
 def _version(facts: Facts) -> Finding:
     health = Health.OK if facts["version"] >= facts["version_min"] else Health.BAD
     do = f"use PostgreSQL {facts['version_min']} or newer"
-    return _finding("postgresql", health, str(facts["version"]), do)
+    return graded("postgresql", health, str(facts["version"]), do)
 
 
 def _rights(facts: Facts) -> Finding:
@@ -99,14 +99,14 @@ def _lag(facts: Facts) -> Finding:
     lags = facts["lag_s"] > LAG_S_MAX or facts["lag_bytes"] > LAG_BYTES_MAX
     found = f"{facts['lag_s']:.3f} s, {facts['lag_bytes']:,} bytes"
     do = "check its disk and network: a failover to it loses that much"
-    return _finding("standby lag", Health.WARN if lags else Health.OK, found, do)
+    return graded("standby lag", Health.WARN if lags else Health.OK, found, do)
 
 
 def _commits(facts: Facts) -> Finding:
     found = facts["synchronous_commit"]
     health = Health.OK if found in ("on", "remote_apply") else Health.WARN
     do = "raytx sets it to on for itself; other programs may lose their last commits"
-    return _finding("synchronous_commit", health, found, do)
+    return graded("synchronous_commit", health, found, do)
 
 
 def _fsync(facts: Facts) -> Finding:
@@ -126,7 +126,7 @@ def _snapshots(facts: Facts) -> Finding:
     age, holder = facts["oldest_snapshot"]
     health = Health.WARN if age > SNAPSHOT_AGE_MAX else Health.OK
     do = f"end {holder}: popular rows get slower while it keeps their old versions"
-    return _finding("oldest snapshot", health, f"{age:,} transactions old", do)
+    return graded("oldest snapshot", health, f"{age:,} transactions old", do)
 
 
 def _dead_rows(facts: Facts) -> Finding:
@@ -135,7 +135,7 @@ def _dead_rows(facts: Facts) -> Finding:
     dead, live, table = facts["most_dead"] or (0, 0, "")
     health = Health.WARN if dead > live + DEAD_ROWS_MAX else Health.OK
     found = f"{dead:,} beside {live:,} live ones in {table}" if dead else "few"
-    return _finding(
+    return graded(
         "dead rows", health, found, f"end old snapshots, then VACUUM {facts['schema']}.{table}"
     )
 
@@ -144,8 +144,4 @@ def _connections(facts: Facts) -> Finding:
     free = max(facts["free_connections"], 0)
     health = Health.WARN if free < FREE_CONNECTIONS_MIN else Health.OK
     do = "raise max_connections, or the connection limit of the role or the database"
-    return _finding("connections", health, f"{free} free", do)
-
-
-def _finding(check: str, health: Health, found: str, do: str) -> Finding:
-    return Finding(check, health, found, "" if health is Health.OK else do)
+    return graded("connections", health, f"{free} free", do)

@@ -17,12 +17,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
+from itertools import islice
 from pathlib import Path
 
 import psutil
 
-from raytx.orchestrator.doctor import Finding, Health
+from raytx.orchestrator.doctor import Finding, Health, graded
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
 from raytx.orchestrator.storage.sqlite.file_system import (
@@ -72,22 +74,14 @@ def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Ite
         try:
             yield check(machine)
         except OSError as error:
-            yield Finding(
-                check.__name__.replace("_", " "),
-                Health.BAD,
-                str(error),
-                "see whether this user may read it",
-            )
+            name = check.__name__.replace("_", " ")
+            yield Finding(name, Health.BAD, str(error), "check that this user has read access")
 
 
 def python(machine: Machine) -> Finding:
-    """Check the version of Python."""
-    found = ".".join(map(str, machine.python()))
-    if machine.python() >= PYTHON_MIN:
-        return Finding("python", Health.OK, found)
-    return Finding(
-        "python", Health.BAD, found, f"use Python {PYTHON_MIN[0]}.{PYTHON_MIN[1]} or newer"
-    )
+    health = Health.OK if machine.python() >= PYTHON_MIN else Health.BAD
+    do = f"use Python {_dotted(PYTHON_MIN)} or newer"
+    return graded("python", health, _dotted(machine.python()), do)
 
 
 def ray(machine: Machine) -> Finding:
@@ -95,114 +89,70 @@ def ray(machine: Machine) -> Finding:
     found = machine.package("ray")
     if found and RAY_MIN <= tuple(map(int, found.split(".")[:2])) < RAY_BELOW:
         return Finding("ray", Health.OK, found)
-    versions = f">={RAY_MIN[0]}.{RAY_MIN[1]},<{RAY_BELOW[0]}.{RAY_BELOW[1]}"
-    return Finding(
-        "ray", Health.BAD, found or "not installed", f"pip install 'ray[default]{versions}'"
-    )
+    do = f"pip install 'ray[default]>={_dotted(RAY_MIN)},<{_dotted(RAY_BELOW)}'"
+    return Finding("ray", Health.BAD, found or "not installed", do)
 
 
 def sqlite(machine: Machine) -> Finding:
-    """Check the SQLite library that Python uses."""
-    found = ".".join(map(str, machine.sqlite()))
-    if machine.sqlite() >= SQLITE_MIN:
-        return Finding("sqlite", Health.OK, found)
-    needed = ".".join(map(str, SQLITE_MIN))
-    return Finding("sqlite", Health.BAD, found, f"use a Python whose SQLite is {needed} or newer")
+    health = Health.OK if machine.sqlite() >= SQLITE_MIN else Health.BAD
+    do = f"use a Python whose SQLite is {_dotted(SQLITE_MIN)} or newer"
+    return graded("sqlite", health, _dotted(machine.sqlite()), do)
 
 
 def msgspec(machine: Machine) -> Finding:
     """Check the codec: it is compiled code, which a wheel of another platform lacks."""
-    return _imported(machine, "msgspec", "msgspec._core", Health.BAD)
+    return _imported(machine, "msgspec", "msgspec._core")
 
 
 def uvloop(machine: Machine) -> Finding:
     """Check the client's event loop."""
-    return _imported(machine, "uvloop", "uvloop.loop", Health.BAD)
+    return _imported(machine, "uvloop", "uvloop.loop")
 
 
 def file_system(machine: Machine) -> Finding:
-    """Check that the disk is a local one: locks and write-ahead logs need it."""
-    found = machine.file_system()
+    """Check that the disk is local, as locks and write-ahead logs require."""
+    found, report = machine.file_system(), partial(Finding, "file system")
     if is_unsafe(found):
-        return Finding(
-            "file system",
-            Health.BAD,
-            f"{found}, {danger_of(found)}",
-            (
-                f"{REMEDY}; raytx refuses a new data directory here, and opens an existing one "
-                "with a warning, for one machine"
-            ),
+        do = (
+            f"{REMEDY}; raytx refuses a new data directory here, and opens an existing one with a "
+            "warning, for one machine"
         )
+        return report(Health.BAD, f"{found}, {danger_of(found)}", do)
     if found in VOLATILE:
-        return Finding(
-            "file system",
-            Health.WARN,
-            f"{found}, in memory",
-            "good for a trial; what is acknowledged here does not survive a power cut",
-        )
+        do = "use it only for trials: acknowledged transactions do not survive a power cut here"
+        return report(Health.WARN, f"{found}, in memory", do)
     if found.startswith("overlay"):
-        return Finding(
-            "file system",
-            Health.WARN,
-            found,
-            "mount a volume for the data directory: it goes with the container",
-        )
-    return Finding("file system", Health.OK, found or "unknown")
+        do = "mount a volume for the data directory, or it is deleted with the container"
+        return report(Health.WARN, found, do)
+    return report(Health.OK, found or "unknown")
 
 
 def room(machine: Machine) -> Finding:
-    """Check the free space."""
     free = machine.free_bytes()
-    health = (
-        Health.BAD
-        if free < FREE_BYTES_BAD
-        else Health.WARN
-        if free < FREE_BYTES_WARN
-        else Health.OK
-    )
-    do = (
-        ""
-        if health is Health.OK
-        else "make room: each database sets 24 MiB aside, history grows for the retention period"
-    )
-    return Finding("free space", health, f"{free / 2**30:.1f} GiB", do)
+    health = _grade(free, FREE_BYTES_BAD, FREE_BYTES_WARN)
+    do = "free up space: each database reserves 24 MiB, and history grows for the retention period"
+    return graded("free space", health, f"{free / 2**30:.1f} GiB", do)
 
 
 def fsync(machine: Machine) -> Finding:
     """Check that the disk confirms writes, and how fast: every transaction waits for it."""
+    report = partial(Finding, "fsync")
     try:
         taken = machine.fsync_ms()
     except OSError as error:
-        return Finding(
-            "fsync",
-            Health.BAD,
-            f"refused: {error}",
-            "use another disk: nothing can be made durable on this one",
-        )
+        do = "use another disk: this one cannot make writes durable"
+        return report(Health.BAD, f"refused: {error}", do)
     median, most = taken[len(taken) // 2], taken[-1]
     found = f"median {median:.2f} ms, longest {most:.1f} ms"
     if median > FSYNC_MS_BAD:
-        return Finding(
-            "fsync",
-            Health.BAD,
-            found,
-            "use a faster disk: on this one the watchdog ends processes as stuck",
-        )
+        do = "use a faster disk: on this one the watchdog considers processes stuck and ends them"
+        return report(Health.BAD, found, do)
     if median > FSYNC_MS_WARN:
-        return Finding(
-            "fsync",
-            Health.WARN,
-            found,
-            "every transaction waits for some of these: use a faster disk",
-        )
+        return report(Health.WARN, found, "use a faster disk: every transaction waits for fsyncs")
     if median < FSYNC_MS_UNREAL:
-        return Finding(
-            "fsync",
-            Health.WARN,
-            found,
-            "use another disk: no disk is that fast, so it confirms writes before they are stored",
-        )
-    return Finding("fsync", Health.OK, found)
+        do = "use another disk: no disk is that fast, so it confirms writes before they are stored"
+        return report(Health.WARN, found, do)
+    return report(Health.OK, found)
 
 
 def locks(machine: Machine) -> Finding:
@@ -217,142 +167,77 @@ def locks(machine: Machine) -> Finding:
 
 
 def permissions(machine: Machine) -> Finding:
-    """Check who may read the data directory: it has inputs as they were given, and the token."""
-    mode = machine.mode()
+    """Check who can read the data directory, which contains raw inputs and Ray's token."""
+    mode, data, report = machine.mode(), machine.data, partial(Finding, "data directory")
     if not machine.is_directory():
-        return Finding(
-            "data directory", Health.BAD, f"{machine.data} is a file", "name a directory"
-        )
-    foreign = machine.not_mine()
-    if foreign:
-        return Finding(
-            "data directory",
-            Health.BAD,
-            f"{foreign[0]} is another user's",
-            "run as that user, or chown it all",
-        )
+        return report(Health.BAD, f"{data} is a file", "name a directory")
+    if foreign := machine.not_mine():
+        do = "run as that user, or chown the whole directory"
+        return report(Health.BAD, f"{foreign[0]} is another user's", do)
     readable = machine.readable_by_others()
-    if mode is not None and mode & 0o077 and readable:
-        return Finding(
-            "data directory",
-            Health.BAD,
-            f"mode {mode:04o}, and others may read {readable[0]}",
-            f"chmod -R go= {machine.data}",
-        )
-    if mode is not None and mode & 0o077:
-        return Finding(
-            "data directory", Health.WARN, f"mode {mode:04o}", f"chmod 700 {machine.data}"
-        )
-    return Finding(
-        "data directory",
-        Health.OK,
-        f"{machine.data}" if mode is not None else f"{machine.data}, not made yet",
-    )
+    if mode is None:
+        return report(Health.OK, f"{data}, not created yet")
+    if mode & 0o077 and readable:
+        found = f"mode {mode:04o}, and others may read {readable[0]}"
+        return report(Health.BAD, found, f"chmod -R go= {data}")
+    if mode & 0o077:
+        return report(Health.WARN, f"mode {mode:04o}", f"chmod 700 {data}")
+    return report(Health.OK, str(data))
 
 
 def clock(machine: Machine) -> Finding:
     """Check the clock, which deadlines and retention depend on."""
     stepped_ms, passed_ms = machine.clock()
-    newest_ms = machine.newest_ms()
+    newest_ms, report = machine.newest_ms(), partial(Finding, "clock")
     if passed_ms <= 0:
-        return Finding(
-            "clock",
-            Health.BAD,
-            "the monotonic clock stands still",
-            "repair the machine's clock source",
-        )
+        do = "repair the machine's clock source"
+        return report(Health.BAD, "the monotonic clock stands still", do)
     if newest_ms is not None and newest_ms > machine.now_ms() + FUTURE_MS:
         ahead_s = (newest_ms - machine.now_ms()) // 1_000
-        return Finding(
-            "clock",
-            Health.WARN,
-            f"files of the data directory are {ahead_s} s in the future: it was set back",
-            "set it right, and let it be kept (chrony, systemd-timesyncd)",
-        )
+        found = f"files of the data directory are {ahead_s} s in the future: it was set back"
+        do = "correct the clock and keep it synchronized (chrony, systemd-timesyncd)"
+        return report(Health.WARN, found, do)
     if abs(stepped_ms) > CLOCK_STEP_MS:
-        return Finding(
-            "clock",
-            Health.WARN,
-            f"it was stepped by {stepped_ms:.0f} ms while it was watched",
-            "have it slewed, not stepped (chrony, systemd-timesyncd)",
-        )
-    return Finding("clock", Health.OK, "it runs evenly")
+        do = "configure time synchronization to slew, not step (chrony, systemd-timesyncd)"
+        return report(Health.WARN, f"it was stepped by {stepped_ms:.0f} ms during the check", do)
+    return report(Health.OK, "it runs evenly")
 
 
 def open_files(machine: Machine) -> Finding:
-    """Check the limit of open files: Ray and every connection need some."""
     found = machine.open_files()
-    if found >= OPEN_FILES_WARN:
-        return Finding("open files", Health.OK, str(found))
-    return Finding(
-        "open files",
-        Health.BAD if found < OPEN_FILES_BAD else Health.WARN,
-        str(found),
-        "ulimit -n 65536",
-    )
+    health = _grade(found, OPEN_FILES_BAD, OPEN_FILES_WARN)
+    return graded("open files", health, str(found), "ulimit -n 65536")
 
 
 def memory(machine: Machine) -> Finding:
     """Check the memory: Ray's head, the log, a shard and each service take 60 to 130 MB each."""
     found = machine.memory_bytes()
-    health = (
-        Health.BAD
-        if found < MEMORY_BYTES_BAD
-        else Health.WARN
-        if found < MEMORY_BYTES_WARN
-        else Health.OK
-    )
-    do = (
-        "" if health is Health.OK else "free some: a deployment of four services takes about 1.5 GB"
-    )
-    return Finding("memory", health, f"{found / 2**30:.1f} GiB available", do)
+    health = _grade(found, MEMORY_BYTES_BAD, MEMORY_BYTES_WARN)
+    do = "free up memory: a deployment of four services takes about 1.5 GB"
+    return graded("memory", health, f"{found / 2**30:.1f} GiB available", do)
 
 
 def processors(machine: Machine) -> Finding:
-    """Check how many processors there are: a deployment is several processes."""
     found = machine.processors()
-    if found > 1:
-        return Finding("processors", Health.OK, str(found))
-    return Finding(
-        "processors",
-        Health.WARN,
-        str(found),
-        "it works, slowly: log, shard and services take turns",
-    )
+    do = "expect low throughput: the log, the shard and the services share one processor"
+    return graded("processors", Health.OK if found > 1 else Health.WARN, str(found), do)
 
 
 def ports(machine: Machine) -> Finding:
-    """Check that processes can listen on the loopback interface, and that the host has a name."""
-    refused = machine.listens(0)
-    if refused:
-        return Finding(
-            "ports",
-            Health.BAD,
-            f"no process can listen on 127.0.0.1: {refused}",
-            "allow it (sandbox, firewall)",
-        )
-    nameless = machine.resolves()
-    if nameless:
-        return Finding(
-            "ports",
-            Health.WARN,
-            f"the host's name has no address: {nameless}",
-            "add it to /etc/hosts",
-        )
+    if refused := machine.listens(0):
+        found = f"no process can listen on 127.0.0.1: {refused}"
+        return Finding("ports", Health.BAD, found, "allow it in the sandbox or firewall")
+    if unresolved := machine.resolves():
+        found = f"the host's name has no address: {unresolved}"
+        return Finding("ports", Health.WARN, found, "add it to /etc/hosts")
     return Finding("ports", Health.OK, "127.0.0.1 listens, the host's name has an address")
 
 
 def dashboard(machine: Machine) -> Finding:
-    """Check the usual port of Ray's dashboard."""
-    refused = machine.listens(DASHBOARD_PORT)
-    if not refused:
-        return Finding("dashboard", Health.OK, f"port {DASHBOARD_PORT} is free")
-    return Finding(
-        "dashboard",
-        Health.WARN,
-        f"port {DASHBOARD_PORT}: {refused}",
-        "nothing: raytx takes the next free port",
-    )
+    if refused := machine.listens(DASHBOARD_PORT):
+        do = "nothing: raytx takes the next free port"
+        return Finding("dashboard", Health.WARN, f"port {DASHBOARD_PORT}: {refused}", do)
+    return Finding("dashboard", Health.OK, f"port {DASHBOARD_PORT} is free")
 
 
 def sockets(machine: Machine) -> Finding:
@@ -365,36 +250,22 @@ def sockets(machine: Machine) -> Finding:
 
 
 def authentication(machine: Machine) -> Finding:
-    """Check the cluster that `--address` may join.
-
-    Everybody who can reach a cluster without a token can run any code on it.
-    """
+    """Check for a token: without one, anyone who reaches a cluster can run code on it."""
     address, mode = machine.variable("RAY_ADDRESS"), machine.variable("RAY_AUTH_MODE")
     if mode == "token" or not address:
-        return Finding(
-            "authentication",
-            Health.OK,
-            "by token" if mode else "a private head always asks for a token",
-        )
-    return Finding(
-        "authentication",
-        Health.WARN,
-        f"RAY_ADDRESS is {address}, and RAY_AUTH_MODE is {mode or 'not set'}",
-        "start that cluster with RAY_AUTH_MODE=token, or keep others from its ports",
-    )
+        found = "by token" if mode else "a private head always asks for a token"
+        return Finding("authentication", Health.OK, found)
+    found = f"RAY_ADDRESS is {address}, and RAY_AUTH_MODE is {mode or 'not set'}"
+    do = "start that cluster with RAY_AUTH_MODE=token, or restrict access to its ports"
+    return Finding("authentication", Health.WARN, found, do)
 
 
 def starts_ray(machine: Machine) -> Finding:
-    """Check that a private Ray head starts and ends."""
     try:
         took_s = machine.starts_ray()
     except RaytxError as error:
-        return Finding(
-            "Ray starts",
-            Health.BAD,
-            error.message,
-            "read what Ray's own logs say, and `ray start --head` by hand",
-        )
+        do = "read Ray's own logs, and try `ray start --head` by hand"
+        return Finding("Ray starts", Health.BAD, error.message, do)
     return Finding("Ray starts", Health.OK, f"{took_s:.1f} s, with its own token")
 
 
@@ -422,16 +293,21 @@ OF_FILES = frozenset({sqlite, file_system, room, fsync, locks})
 SLOW: tuple[Callable[[Machine], Finding], ...] = (starts_ray,)
 
 
-def _imported(machine: Machine, package: str, module: str, health: Health) -> Finding:
-    problem = machine.imports(module)
-    if not problem:
-        return Finding(package, Health.OK, f"{machine.package(package)}, compiled")
-    return Finding(
-        package,
-        health,
-        problem,
-        f"pip install --force-reinstall {package}: a wheel of this platform",
-    )
+def _imported(machine: Machine, package: str, module: str) -> Finding:
+    if problem := machine.imports(module):
+        do = f"pip install --force-reinstall {package}, to get a wheel for this platform"
+        return Finding(package, Health.BAD, problem, do)
+    return Finding(package, Health.OK, f"{machine.package(package)}, compiled")
+
+
+def _grade(value: int, bad_below: int, warn_below: int) -> Health:
+    if value < bad_below:
+        return Health.BAD
+    return Health.WARN if value < warn_below else Health.OK
+
+
+def _dotted(version: tuple[int, ...]) -> str:
+    return ".".join(map(str, version))
 
 
 class Machine:
@@ -535,7 +411,7 @@ class Machine:
         found = (
             path for path in self.data.rglob("*") if path.is_file() and path.stat().st_mode & 0o077
         )
-        return [str(path.relative_to(self.data)) for path, _ in zip(found, range(10), strict=False)]
+        return [str(path.relative_to(self.data)) for path in islice(found, 10)]
 
     def not_mine(self) -> list[str]:
         """Return at most ten of its files that belong to another user."""
@@ -546,7 +422,7 @@ class Machine:
             for path in (self.data, *self.data.rglob("*"))
             if path.lstat().st_uid != os.geteuid()
         )
-        return [str(path) for path, _ in zip(found, range(10), strict=False)]
+        return [str(path) for path in islice(found, 10)]
 
     def clock(self) -> tuple[float, float]:
         """Watch the clock for a short while.

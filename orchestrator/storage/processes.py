@@ -10,6 +10,7 @@ import os
 import select
 import signal
 import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -58,22 +59,21 @@ def is_local(process: ProcessId) -> bool:
 
 
 def ask_to_end(process: ProcessId, wait_s: float) -> bool:
-    """Send SIGTERM to exactly this process and wait for its end; returns whether it has ended."""
-    try:
+    """Send SIGTERM to exactly this process, and return whether it exits in time."""
+    return wait_for_exit(process, wait_s, send=signal.SIGTERM)
+
+
+def wait_for_exit(process: ProcessId, wait_s: float, *, send: signal.Signals | None = None) -> bool:
+    """Return whether exactly this process exits in time, after an optional signal."""
+    with suppress(ProcessLookupError), ExitStack() as stack:
         pidfd = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return True
-    try:
-        # Checked after pidfd_open: from then on the descriptor names one process, whatever becomes
-        # of the pid.
-        if not is_alive(process):
-            return True
-        signal.pidfd_send_signal(pidfd, signal.SIGTERM)
-        return bool(wait_for_end([pidfd], wait_s))
-    except ProcessLookupError:
-        return True
-    finally:
-        os.close(pidfd)
+        stack.callback(os.close, pidfd)
+        # Checked after pidfd_open: the descriptor names one process even if the pid is reused.
+        if is_alive(process):
+            if send is not None:
+                signal.pidfd_send_signal(pidfd, send)
+            return bool(wait_for_end([pidfd], wait_s))
+    return True
 
 
 def end_process(
@@ -97,7 +97,7 @@ def end_process(
     except ProcessLookupError:
         return True
     try:
-        # Read after pidfd_open, as in `ask_to_end`.
+        # Read after pidfd_open, as in `wait_for_exit`.
         _, started = _state_and_start(process.pid)
         if started != process.started:
             return True

@@ -13,12 +13,6 @@ import pytest
 
 from integration.shop import POOR, Shop, order
 from raytx.orchestrator import Settings
-from raytx.orchestrator.deploy.supervisor.ray_head import (
-    WARM_WORKERS,
-    unassigned_workers,
-    wait_for_warm_workers,
-    worker_parents,
-)
 
 pytestmark = pytest.mark.slow
 
@@ -45,11 +39,6 @@ def successor(shop: Shop, role: str, killed: int) -> dict[str, Any]:
             return found[0]
         assert time.monotonic() < end_s, statuses
         time.sleep(0.05)
-
-
-def test_spare_processes_are_there_when_they_were_waited_for(shop: Shop) -> None:
-    assert wait_for_warm_workers(SERVING_S)
-    assert len(unassigned_workers(worker_parents())) >= WARM_WORKERS
 
 
 @pytest.mark.parametrize("role", ROLES)

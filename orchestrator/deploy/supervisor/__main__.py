@@ -31,10 +31,12 @@ from raytx.orchestrator.deploy.code_copy import (
     remove_other_code,
 )
 from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, wanted_code
+from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
+from raytx.orchestrator.storage.processes import wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -242,16 +244,13 @@ def _start_dashboard(deployment: HostedDeployment) -> None:
 def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
     """Wait until a server ends or an event's file descriptor is readable; returns its name."""
     with ExitStack() as stack:
-        poll, names = select.poll(), dict[int, str]()
+        names = {}
         for name, pid in servers.items():
             fd = os.pidfd_open(pid)
             stack.callback(os.close, fd)
             names[fd] = name
         names |= {fd: name for name, fd in events.items() if fd is not None}
-        for fd in names:
-            poll.register(fd, select.POLLIN)
-        ((ended, _), *_) = poll.poll()
-        return names[ended]
+        return names[wait_for_end(names)[0]]
 
 
 def _end(deployment: HostedDeployment) -> None:
@@ -268,28 +267,15 @@ def _restart(
     code_before: str = "",
     reload_error: str = "",
 ) -> NoReturn:
-    command = [
-        sys.executable,
-        "-m",
-        "raytx.orchestrator.deploy.supervisor",
-        "--data",
-        str(options.data),
-        "--app",
-        options.app,
-        "--settings",
-        options.settings,
-        "--failures",
-        str(failures),
-        "--code",
-        code,
-        "--lock-fd",
-        str(lock),
-    ]
-    command += ["--dashboard"] if options.dashboard else []
-    command += ["--embedded"] if options.embedded else []
-    command += ["--address", options.address] if options.address else []
-    command += ["--code-before", code_before] if code_before else []
-    command += ["--reload-error", reload_error] if reload_error else []
+    kept = ("data", "app", "settings", "dashboard", "embedded", "address")
+    command = supervisor_command(
+        **{name: getattr(options, name) for name in kept},
+        lock_fd=str(lock),
+        code=code,
+        failures=failures,
+        code_before=code_before,
+        reload_error=reload_error,
+    )
     # The signal stays ignored until a deployment runs again
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     os.execv(sys.executable, command)  # noqa: S606 - itself

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
+from msgspec.structs import replace
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -203,7 +204,7 @@ class HostedDeployment:
             self._lock.release()
 
     def _write(self, **changes: Any) -> None:
-        self.record = _changed(self.record, **changes)
+        self.record = replace(self.record, **changes)
         self._place.write_record(self.record)
 
 
@@ -244,14 +245,16 @@ def start_deployment(
     code = supervision.code
     warnings = [*_prepare(place, app), *(code.warnings if code else [])]
     definitions = definitions_of(app, app_path, code.digest if code else "")
-    check = partial(check_deploy, place, app_path, code, import_path(), progress)
+    check = partial(
+        check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
+    )
     with contextlib.ExitStack() as undo:
         if lock is None:
             lock = place.lock()
             undo.callback(lock.release)
         place.hold(supervision.must_stop)
         undo.callback(place.release)
-        check(definitions=definitions)
+        check()
         last = clean_up(place)
         manifest = place.create_stores(app.by_service, progress)
         settings = settings or make_settings(**place.settings())
@@ -267,11 +270,7 @@ def start_deployment(
         launcher = Launcher(place, record, app, head, definitions)
         launcher.check_nodes(progress)
         place.write_record(record := on_head(record, head, warnings))
-        if last is not None and not last.own_head:
-            kill_actors(last.namespace, actor_names(last))
-        if last is not None and last.address:
-            # The actors of a killed supervisor could begin transactions until now
-            check(definitions=definitions)
+        _remove_last_run(last, check)
         undo.callback(kill_actors, record.namespace, actor_names(record))
         deployment = HostedDeployment(place, record, app, lock)
         launcher.create_all(progress)
@@ -281,6 +280,14 @@ def start_deployment(
         undo.pop_all()
     atexit.register(deployment.stop)
     return deployment
+
+
+def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -> None:
+    if last is not None and not last.own_head:
+        kill_actors(last.namespace, actor_names(last))
+    if last is not None and last.address:
+        # The actors of a killed supervisor could begin transactions until now
+        check()
 
 
 def _prepare(place: Place, app: App) -> list[str]:
@@ -380,20 +387,14 @@ def run_on_nodes(
 
 
 def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: bool) -> Head:
-    return open_head(
-        place.token_path,
-        [*code_path(), *record.app_path],
-        dashboard=dashboard,
-        preload=_modules(app, record.app),
-        app_path=record.app,
-    )
-
-
-def _modules(app: App, app_path: str) -> list[str]:
-    """Return the modules of raytx that the fork server imports once for all workers."""
     classes = (service.actor_class() for service in app.services)
-    modules = [__name__, app_path.partition(":")[0], *(found.__module__ for found in classes)]
-    return [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
+    modules = [__name__, record.app.partition(":")[0], *(found.__module__ for found in classes)]
+    # The fork server imports these once for all workers
+    preload = [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
+    entries = [*code_path(), *record.app_path]
+    return open_head(
+        place.token_path, entries, dashboard=dashboard, preload=preload, app_path=record.app
+    )
 
 
 def new_record(
@@ -432,7 +433,7 @@ def new_record(
 
 def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> DeploymentRecord:
     """Return the record with its cluster, and the warnings about that."""
-    return _changed(
+    return replace(
         record,
         address=head.address,
         own_head=head.own,
@@ -441,10 +442,6 @@ def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> Deploy
         token_path=str(head.token_path or ""),
         warnings=[*warnings, *exposure_warnings(head.address)],
     )
-
-
-def _changed(record: DeploymentRecord, **changes: Any) -> DeploymentRecord:
-    return msgspec.structs.replace(record, **changes)
 
 
 class _Launch(NamedTuple):

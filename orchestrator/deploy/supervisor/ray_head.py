@@ -17,7 +17,6 @@ import site
 import socket
 import tempfile
 import threading
-import time
 import warnings
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
@@ -91,8 +90,6 @@ WARM_WORKERS = 2
 PERIOD_S = 2.0
 # As in Ray's own processes: HTTP_PROXY is not meant for them
 CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
-# Ray reports no event when a worker is ready either
-_POLL_S = 0.05
 # Workers that were idle for so long are replaced
 _KEPT_S = 24 * 3_600
 _ANSWER_S = 60.0
@@ -270,12 +267,6 @@ def keep_warm_workers() -> None:
     with _Connection.lock:
         if _Connection.servers is not None and _Connection.warm_workers is None:
             _Connection.warm_workers = WarmWorkers(worker_parents())
-
-
-def wait_for_warm_workers(timeout_s: float) -> bool:
-    """Wait until the idle workers of an own head, if any, are ready; returns whether they are."""
-    warm_workers = _Connection.warm_workers
-    return warm_workers is None or warm_workers.wait(timeout_s)
 
 
 def start_dashboard() -> None:
@@ -712,16 +703,6 @@ class WarmWorkers:
         threading.Thread(
             target=self._run, args=(job,), name="raytx-warm-workers", daemon=True
         ).start()
-
-    def wait(self, timeout_s: float) -> bool:
-        """Wait until all of them are ready; returns whether they are."""
-        end_s = time.monotonic() + timeout_s
-        while (
-            sum(_has_title(pid, _READY) for pid in unassigned_workers(self._parents)) < WARM_WORKERS
-        ):
-            if time.monotonic() > end_s or self._closed.wait(_POLL_S):
-                return False
-        return True
 
     def close(self) -> None:
         """Keep no more workers, and cancel a request under way."""

@@ -19,11 +19,11 @@ Once the second name exists, the next opening continues from there.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import resource
 import sqlite3
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 from raytx.orchestrator.errors import ErrorCode
@@ -85,21 +85,15 @@ def has_failed(files: Files, path: Path) -> bool:
 
 def note_failure(files: Files, path: Path, error: BaseException) -> None:
     """Leave the note for the next process; where that fails too, nothing more can be done."""
-    with contextlib.suppress(OSError):
-        note = files.open(_note(path), create=True)
-        try:
-            note.write(str(error).encode(errors="replace"), 0)
-            note.sync()
-        finally:
-            note.close()
+    with suppress(OSError), closing(files.open(_note(path), create=True)) as note:
+        note.write(str(error).encode(errors="replace"), 0)
+        note.sync()
 
 
 def is_io_error(error: BaseException) -> bool:
     """Whether the disk failed: the kernel may have marked pages clean that are not on it."""
     if isinstance(error, sqlite3.Error):
-        return getattr(
-            error, "sqlite_errorcode", 0
-        ) & 0xFF == sqlite3.SQLITE_IOERR and not lacks_index(error)
+        return _primary_code(error) == sqlite3.SQLITE_IOERR and not lacks_index(error)
     return isinstance(error, OSError) and error.errno == errno.EIO
 
 
@@ -125,14 +119,11 @@ def _copy(files: Files, path: Path) -> None:
             if files.identity(_beside(path, suffix)):
                 _copy_bytes(files, _beside(path, suffix), _beside(draft, suffix))
         _apply_log(files, draft)
-        file = files.open(draft)
-        try:
+        with closing(files.open(draft)) as file:
             file.sync()
-        finally:
-            file.close()
     except (sqlite3.Error, OSError):
         # The failed copy must not take room that others need.
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             _remove(files, draft)
         raise
     files.rename(draft, complete_copy_path(path))
@@ -145,11 +136,10 @@ def _remove(files: Files, draft: Path) -> None:
 
 
 def _copy_bytes(files: Files, source: Path, target: Path) -> None:
-    with contextlib.ExitStack() as undo:
-        reading = files.open(source)
-        undo.callback(reading.close)
-        writing = files.open(target, create=True)
-        undo.callback(writing.close)
+    with (
+        closing(files.open(source)) as reading,
+        closing(files.open(target, create=True)) as writing,
+    ):
         offset = 0
         while chunk := reading.read(_CHUNK, offset):
             writing.write(chunk, offset)
@@ -163,16 +153,17 @@ def _apply_log(files: Files, draft: Path) -> None:
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         (found,) = connection.execute("PRAGMA quick_check(1)").fetchone()
     except sqlite3.DatabaseError as error:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF not in (
-            sqlite3.SQLITE_CORRUPT,
-            sqlite3.SQLITE_NOTADB,
-        ):
+        if _primary_code(error) not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             raise
         raise CopyError(str(error)) from error
     finally:
         connection.close()
     if busy or found != "ok":
         raise CopyError(f"the copy is damaged: {found}" if found != "ok" else "the copy is in use")
+
+
+def _primary_code(error: sqlite3.Error) -> int:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
 def _note(path: Path) -> Path:
@@ -257,7 +248,7 @@ class ReservedSpace:
 def is_full(error: BaseException) -> bool:
     """Whether the disk has no room: nothing was stored, and no page was wrongly marked clean."""
     if isinstance(error, sqlite3.Error):
-        return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL
+        return _primary_code(error) == sqlite3.SQLITE_FULL
     return isinstance(error, OSError) and error.errno in _NO_ROOM
 
 
@@ -300,11 +291,8 @@ def _try_write(files: Files, path: Path) -> None:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
     scratch = path.with_name(path.name + ".try")
     try:
-        file = files.open(scratch, create=True)
-        try:
+        with closing(files.open(scratch, create=True)) as file:
             file.write(bytes(_TRIED_BYTES), 0)
-        finally:
-            file.close()
     finally:
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             files.remove(scratch)

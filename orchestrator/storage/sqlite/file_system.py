@@ -215,7 +215,7 @@ def parse_mounts(text: str) -> list[Mount]:
         with contextlib.suppress(ValueError, IndexError):
             end = words.index("-", _OPTIONAL_FIELDS)
             mounts.append(
-                Mount(int(words[0]), _plain(words[4]), words[end + 1], _plain(words[end + 2]))
+                Mount(int(words[0]), _unescape(words[4]), words[end + 1], _unescape(words[end + 2]))
             )
     return mounts
 
@@ -258,7 +258,7 @@ def _nearest(path: Path) -> Path:
     return Path("/")
 
 
-def _plain(text: str) -> str:
+def _unescape(text: str) -> str:
     return _ESCAPED.sub(lambda found: chr(int(found[1], 8)), text)
 
 

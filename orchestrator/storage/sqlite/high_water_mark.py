@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import struct
 import zlib
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
@@ -73,22 +74,16 @@ def read_mark(path: Path, files: Files = REAL_FILES) -> tuple[str, int]:
         OSError: it is missing or unreadable; definite.
         ValueError: neither slot is valid; definite.
     """
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         uuid, sequence, _ = _newest_slot(file)
-    finally:
-        file.close()
     return uuid, sequence
 
 
 def create_mark(path: Path, uuid: str, files: Files = REAL_FILES, sequence: int = 0) -> None:
     """Create a mark of so many commits, synced; the caller syncs the directory."""
-    file = files.open(path, create=True)
-    try:
+    with closing(files.open(path, create=True)) as file:
         file.write(_encode(uuid, sequence).ljust(_SLOT_STRIDE, b"\0") * 2, 0)
         file.sync()
-    finally:
-        file.close()
 
 
 def renew_mark(path: Path, files: Files) -> None:

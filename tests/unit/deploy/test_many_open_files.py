@@ -68,6 +68,8 @@ def test_a_program_waits_for_the_end_of_its_deployment(
     small = SmallDeployment(tmp_path / "data", owner=identify(child.pid))
     small.stop()
     # The process ends once the program has seen that it runs
-    monkeypatch.setattr(attachment, "is_alive", lambda _: child.kill() or True)
+    monkeypatch.setattr(
+        "raytx.orchestrator.storage.processes.is_alive", lambda _: child.kill() or True
+    )
     attachment.Deployment(small.directory, small.record, shop).wait_for_end()
     assert child.poll() is not None
