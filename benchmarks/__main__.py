@@ -32,8 +32,6 @@ from raytx.orchestrator.errors import RaytxError
 
 
 class Name(StrEnum):
-    """The benchmarks."""
-
     SYSTEMS = "systems"
     FLOOR = "floor"
     HISTORY = "history"
@@ -122,7 +120,6 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
     rate: Rate = 0.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,  # noqa: FBT002
 ) -> None:
-    """See `HELP`."""
     orders = orders or (CONCURRENCY_TO_KILL if name is Name.RECOVERY else ORDERS)
     plan = Plan(
         orders=orders,
@@ -167,7 +164,6 @@ def _compare(
 
 
 def _progress(text: str) -> None:
-    """Print to stderr: stdout is for the result."""
     STDERR.print(f"{time.strftime('%H:%M:%S')} {text}", style="dim", highlight=False, markup=False)
 
 
@@ -192,7 +188,6 @@ _DETAILS = (
 def render(
     name: str, comparison: Comparison, rounds: Rounds, *, detailed: bool = False
 ) -> RenderableType:
-    """Return tables with medians by side, ratios to the base, and CPU by role."""
     parts: list[RenderableType] = [_medians(name, comparison, rounds)]
     if comparison.base:
         parts.append(_ratios(comparison, rounds))

@@ -30,12 +30,9 @@ ONE_IN_FLIGHT, FEW_IN_FLIGHT = 1, 16
 
 
 class Comparison(NamedTuple):
-    """Plans that run alternately.
+    """Plans that run alternately, by name.
 
-    Attributes:
-        sides: plans by name.
-        base: the side that the others are divided by; "": no ratios.
-        shown: values in the table, see `Measured.value`; the JSON has all.
+    Results are divided by those of `base`, if set. The table has the `shown` values, the JSON all.
     """
 
     sides: Mapping[str, Plan]
@@ -78,7 +75,6 @@ def history(plan: Plan, directories: Mapping[int, str]) -> Comparison:
 
 
 def shards(plan: Plan, counts: Iterable[int]) -> Comparison:
-    """Compare numbers of orchestrators."""
     sides = {
         f"{count} shard{'s' if count > 1 else ''}": replace(
             plan, settings=[*plan.settings, f"shards={count}"]
@@ -133,8 +129,6 @@ _DBOS = "install the extra 'bench'"
 
 
 class BenchmarkOptions(NamedTuple):
-    """Options of single benchmarks; see the command line."""
-
     only: tuple[System, ...] = ()
     other_orders: int = 3_000
     transactions: tuple[int, ...] = (1_000_000,)
@@ -144,15 +138,7 @@ class BenchmarkOptions(NamedTuple):
 
 
 class Preparation:
-    """Prepares comparisons of raytx's plan.
-
-    Args:
-        plan: plan of raytx's runs.
-        asked: options of single benchmarks.
-        progress: called with a line about each step.
-        undo: removes temporary data at the end.
-        run: runs one plan.
-    """
+    """Prepares comparisons with raytx's `plan`; `undo` removes their temporary data."""
 
     def __init__(
         self,
@@ -167,12 +153,7 @@ class Preparation:
         self._progress, self._undo = progress, undo
 
     def comparison(self, name: str) -> Comparison:
-        """Return the comparison of that name, ready to run.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT: there is none, or an option excludes it.
-            FailedRunError: the capacity could not be measured.
-        """
+        """Return the named comparison, writing its history or measuring capacity if needed."""
         makers: dict[str, Callable[[], Comparison]] = {
             "systems": self._systems,
             "history": self._history,

@@ -66,13 +66,11 @@ def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -
 
 
 def on_sqlite(options: list[str]) -> Run:
-    """Run a load on a new data directory."""
     with tempfile.TemporaryDirectory(prefix="raytx-engines-") as data:
         return run_load(data, options, float)
 
 
 def on_postgres(options: list[str]) -> Run:
-    """Run a load on a new server."""
     with PostgresServer() as server:
         try:
             return run_load(server.url, options, server.cpu_s)

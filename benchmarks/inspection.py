@@ -1,4 +1,4 @@
-"""Read CPU, memory, bytes written, commits and file sizes of processes from outside."""
+"""Inspects a run from outside: measures its processes and files, and checks that it is valid."""
 
 from __future__ import annotations
 
@@ -32,16 +32,10 @@ INDIRECT = "indirect"
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """Values at one moment, by name of the actor or the database.
+    """Counters at one moment, by actor or database.
 
-    Attributes:
-        rss: resident memory of the actors, bytes.
-        written: bytes that the actors had the disk write (/proc/PID/io).
-        commits: local transactions made durable, by database; each is one fsync.
-        size: size of the databases with their write-ahead logs' content, bytes.
-        appends: calls of the transaction log, by all shards.
-        oldest_ms: start of the oldest transaction in each database, Unix ms; absent if there is
-            none.
+    `rss`, `written` (/proc/PID/io) and `size` are bytes. Each of the `commits` is one fsync.
+    `appends` counts calls to the log. `oldest_ms` is when the oldest stored transaction began.
     """
 
     rss: dict[str, int]
@@ -53,13 +47,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 def look(statuses: Sequence[Mapping[str, Any]], data: Path, app: App) -> Snapshot:
-    """Read the values of a deployment on this machine.
-
-    Args:
-        statuses: its actors' statuses, for their pids.
-        data: its data directory.
-        app: its app, whose services have a database each.
-    """
+    """Read the values of a deployment on this machine."""
     rss, written = {}, {}
     for status in statuses:
         if status["pid"] is not None:
@@ -133,12 +121,7 @@ def size_of(data: Path) -> int:
 
 
 class ProcessMeter:
-    """Measures CPU time from its creation to `cost`; for Ray's servers, and systems without raytx.
-
-    Args:
-        pids: processes by role, besides this one. Their children are not counted, nor processes
-            that end meanwhile.
-    """
+    """Measures the CPU time of this process and of `pids` (by role), without their children."""
 
     def __init__(self, pids: Mapping[str, list[int]]) -> None:
         self._processes = {
@@ -222,12 +205,7 @@ def check_balances(measured: Measured, *, adds_up: bool) -> None:
 
 
 def check_outcomes(measured: Measured, asked: int) -> None:
-    """Check that every order has committed, since none is declined or out of stock.
-
-    Args:
-        measured: the result.
-        asked: number of orders.
-    """
+    """Check that every order has committed, since none is declined or out of stock."""
     if measured.orders != asked:
         mark_invalid(
             measured,
@@ -263,6 +241,5 @@ def check_transport(measured: Measured, data: Path, began_ms: int) -> None:
 
 
 def mark_invalid(measured: Measured, why: str) -> None:
-    """Mark the run as not valid."""
     measured.ok = False
     measured.notes.append(why)

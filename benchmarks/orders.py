@@ -35,26 +35,18 @@ def arriving(plan: Plan) -> int:
 
 
 class OrderRange:
-    """A range of a workload's orders, in sequence; a driver's `Feed`.
-
-    Args:
-        workload: all orders.
-        first: number of the first one.
-        count: number of orders.
-    """
+    """A range of a workload's orders, in sequence; a driver's `Feed`."""
 
     def __init__(self, workload: Workload, first: int, count: int) -> None:
         self._workload, self._next, self._end = workload, first, first + count
 
     def take(self) -> Work | None:
-        """Return the next order."""
         if self._next == self._end:
             return None
         self._next += 1
         return self._workload.work(self._next - 1)
 
     def again(self, number: int) -> Work:
-        """Return the same order once more."""
         return self._workload.work(number)
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
@@ -88,7 +80,6 @@ def measure(
 
 
 def latency_ms(tally: Tally) -> dict[str, float]:
-    """Return percentiles and mean in ms."""
     values = {
         name: tally.latencies.get_value_at_percentile(at) / 1_000
         for name, at in PERCENTILES.items()

@@ -52,14 +52,7 @@ def alternate(
     execute: Execute,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Rounds:
-    """Run every side once per round, in an order that is reversed from one round to the next.
-
-    Args:
-        sides: plans by name.
-        rounds: number of rounds.
-        execute: runs one plan.
-        progress: called with a line about every run.
-    """
+    """Run every side once per round, in an order that is reversed from one round to the next."""
     found: Rounds = {name: [] for name in sides}
     for number in range(rounds):
         names = list(sides)[:: 1 if number % 2 == 0 else -1]
@@ -82,17 +75,7 @@ def median_of(runs: Sequence[Measured], name: str) -> float | None:
 
 
 def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
-    """Return a value of one side divided by the base's, from neighbouring runs.
-
-    Args:
-        rounds: the results.
-        side: the numerator.
-        base: the denominator.
-        name: name of the value, see `Measured.value`.
-
-    Returns:
-        None if one of them did not measure it, or measured 0.
-    """
+    """Divide a side's value by the base's in each round; None if it is missing or the base is 0."""
     try:
         pairs = [
             (a.value(name), b.value(name)) for a, b in zip(rounds[side], rounds[base], strict=True)
@@ -106,16 +89,11 @@ def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
 
 
 def all_ok(rounds: Rounds) -> bool:
-    """Return whether every run is valid."""
     return all(run.ok for runs in rounds.values() for run in runs)
 
 
 def execute(plan: Plan) -> Measured:
-    """Run a plan in a process of its own.
-
-    Raises:
-        FailedRunError: it ended without a result.
-    """
+    """Run a plan in a new process, which inherits no memory, threads or Ray connection."""
     with tempfile.TemporaryDirectory(prefix="raytx-run-") as directory:
         asked, result, output = (
             Path(directory) / name for name in ("plan.json", "result.json", "output")
@@ -147,7 +125,6 @@ def _run(command: list[str], output: TextIO) -> int:
 
 
 def run(plan: Plan) -> Measured:
-    """Run one plan in this process."""
     module = _RUNNERS[plan.system]
     # Imported here, since each system needs others: Ray would slow the floor down
     measured: Measured = importlib.import_module(module).run(plan)
@@ -155,7 +132,6 @@ def run(plan: Plan) -> Measured:
 
 
 def main() -> None:
-    """Read the plan, run it, and write the result."""
     plan = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Plan)
     Path(sys.argv[2]).write_bytes(msgspec.json.encode(run(plan)))
 

@@ -15,8 +15,6 @@ CONCURRENCY = 1_024
 
 
 class System(StrEnum):
-    """The systems that orders are placed with."""
-
     RAYTX = "raytx"
     PLAIN_RAY = "plain-ray"
     FLOOR = "floor"
@@ -88,15 +86,10 @@ class Measured(msgspec.Struct, kw_only=True):
 
     @property
     def orders_per_s(self) -> float:
-        """Return the orders with an outcome by wall time."""
         return self.orders / self.wall_s if self.wall_s else 0.0
 
     def value(self, name: str) -> float:
-        """Return a value such as `orders_per_s`, `latency_ms.p99`, or one of `figures`.
-
-        Raises:
-            KeyError: this run did not measure it.
-        """
+        """Return `orders_per_s`, `latency_ms.p99` or the like; KeyError if it was not measured."""
         if name == "orders_per_s":
             return self.orders_per_s
         group, dot, member = name.partition(".")

@@ -59,15 +59,7 @@ _decode = msgspec.msgpack.decode
 
 
 class Stages:
-    """All stages of committed orders, one group at a time.
-
-    Args:
-        stores: the stores, with seed data.
-
-    Attributes:
-        cpu_s: by stage.
-        committed: committed orders whose client got the outcome.
-    """
+    """All stages of committed orders, one group at a time."""
 
     def __init__(self, stores: BaselineStores) -> None:
         self.cpu_s: defaultdict[str, float] = defaultdict(float)
@@ -156,12 +148,7 @@ class Stages:
 
 
 class Models:
-    """The same orders, with nothing but the app's own code.
-
-    Args:
-        app: the shop.
-        seed: inputs of the seed data.
-    """
+    """The same orders, with nothing but the app's own code."""
 
     def __init__(self, app: App, seed: Sequence[dict[str, Any]]) -> None:
         self._app = app
@@ -192,12 +179,7 @@ class Models:
 
 
 def measure(count: int, group: int) -> dict[str, float]:
-    """Return the CPU time of an order in microseconds, by stage and for the models alone.
-
-    Args:
-        count: number of measured orders, rounded up to whole groups.
-        group: orders per group.
-    """
+    """Return the CPU time of an order in microseconds, by stage and for the models alone."""
     groups = -(-count // group)
     workload = orders.workload_of(Plan(orders=(WARM_UP_GROUPS + groups) * group, lines=LINES))
     with TemporaryDirectory(prefix="raytx-stages-") as data:

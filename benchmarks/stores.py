@@ -39,17 +39,7 @@ DEADLINE_MS = 30_000
 
 
 class BaselineStores:
-    """The log and the four services, open for writing.
-
-    Args:
-        data: data directory; missing databases are created.
-        now_ms: the clock, Unix ms; it is in the past while a history is written.
-        retention_ms: of the log.
-
-    Attributes:
-        log: the transaction log.
-        services: the services' stores by name.
-    """
+    """The log and the four services, open for writing; `now_ms` is in the past for a history."""
 
     def __init__(self, data: Path, now_ms: Callable[[], int], retention_ms: int = WEEK_MS) -> None:
         self.app: App = load_app(SHOP)
@@ -93,7 +83,6 @@ class BaselineStores:
         return make_id(at_ms, partition, self.epochs[partition], self._counter)
 
     def begun(self, saga: Saga, key: str, payload: bytes, business_key: str, at_ms: int) -> Begun:
-        """Return the first record of a transaction."""
         return Begun(
             self.new_id(key, at_ms),
             key,

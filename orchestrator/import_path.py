@@ -29,10 +29,7 @@ def import_deployed_first() -> None:
 
 
 def import_path() -> list[str]:
-    """The folders that this program imports from, except installed packages and deployed code.
-
-    Actors import the app from them too.
-    """
+    """Return this program's import path for actors, without installed and deployed code."""
     deployed = code_path()
     entries = dict.fromkeys(
         Path(entry or ".").resolve() for entry in sys.path if entry not in deployed
@@ -41,7 +38,7 @@ def import_path() -> list[str]:
 
 
 def source_file_of(file: str) -> str:
-    """The file that a file of the deployed code was copied from; any other file as it is."""
+    """Return the original of a file in the deployed copy; other files are returned unchanged."""
     if not any(file.startswith(f"{entry}/") for entry in code_path()):
         return file
     for folder in Path(file).parents:
@@ -61,13 +58,7 @@ def is_installed(path: Path) -> bool:
 
 
 def import_error_message(path: str, error: Exception, form: str) -> str:
-    """The message for an import path that cannot be loaded: what is wrong and what to write.
-
-    Args:
-        path: as it was typed.
-        error: that its import raised.
-        form: an example of a correct one, used if the path does not show what was meant.
-    """
+    """Explain why an import path cannot be loaded; `form` is the fallback example of a good one."""
     module, _, attribute = path.partition(":")
     if module.endswith(".py") or "/" in module:
         attribute = attribute or form.rpartition(":")[2]

@@ -1,7 +1,6 @@
-"""An app's code (handlers, request builders): the context that it runs in, and its errors.
+"""Runs an app's code (handlers, request builders) in its own context, and describes its errors.
 
-An error is described by the line that failed. The code of raytx and of libraries is left out, and
-so are secrets.
+An error is described by the app's line that failed, without secrets or frames of libraries.
 """
 
 from __future__ import annotations
@@ -106,10 +105,10 @@ def context_maker() -> ContextMaker:
 
 
 def is_app_error(error: BaseException) -> bool:
-    """Whether an error concerns only one call of an app's code, so that the process goes on.
+    """Return whether an error affects only one call of the app's code, not the process.
 
-    That includes `sys.exit()` and a panic in a Rust library. If they ended the process, the repeat
-    of the call would end the next process too.
+    That includes `sys.exit()` and panics in Rust libraries. If they ended the process, the retry of
+    the call would end the next process too.
     """
     return isinstance(error, (Exception, SystemExit)) or type(error).__module__ == "pyo3_runtime"
 
@@ -220,7 +219,6 @@ def _members(error: BaseException) -> list[BaseException]:
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """The error, its cause, the cause of that, and so on."""
     while error is not None:
         yield error
         error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)

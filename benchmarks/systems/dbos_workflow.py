@@ -30,7 +30,6 @@ POOL = 20
 
 
 def run(plan: Plan) -> Measured:
-    """Run a plan on a new database."""
     with _database(plan) as (url, server):
         config: DBOSConfig = {
             "name": "raytx-bench",
@@ -65,21 +64,17 @@ class Shop:
         return ""
 
     def take(self, order: dict[str, Any]) -> bool:
-        """Run the first step."""
         with self._lock:
             return self.stock.take(order["order_id"], order["lines"])
 
     def charge(self, order: dict[str, Any]) -> bool:
-        """Run the second step."""
         with self._lock:
             return self.money.charge(order["order_id"], order["customer"], order["amount_minor"])
 
     def ship(self, order: dict[str, Any]) -> str:
-        """Run the third step."""
         return self.parcels.create(order["order_id"], order["address"]["country"])
 
     def tell(self, order: dict[str, Any], tracking: str) -> None:
-        """Run the last step."""
         self.outbox.send(order["order_id"], order["email"], tracking)
 
     def undo(self, order: dict[str, Any]) -> None:
@@ -89,7 +84,6 @@ class Shop:
             self.money.refund(order["order_id"])
 
     def adds_up(self, orders: int) -> bool:
-        """Return whether the balances of all services are right."""
         return all(
             service.adds_up(orders)
             for service in (self.stock, self.money, self.parcels, self.outbox)
@@ -97,7 +91,6 @@ class Shop:
 
 
 def _in_threads(shop: Shop) -> Callable[[dict[str, Any]], str]:
-    """Return the workflow as plain functions."""
     take, charge = _step(shop.take), _step(shop.charge)
     ship, tell, undo = _step(shop.ship), _step(shop.tell), _step(shop.undo)
 
@@ -119,7 +112,6 @@ def _in_threads(shop: Shop) -> Callable[[dict[str, Any]], str]:
 
 
 def _on_a_loop(shop: Shop) -> Callable[[dict[str, Any]], Awaitable[str]]:
-    """Return the workflow as coroutines."""
     take, charge = _async_step(shop.take), _async_step(shop.charge)
     ship, tell, undo = _async_step(shop.ship), _async_step(shop.tell), _async_step(shop.undo)
 
@@ -150,8 +142,6 @@ def _step(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a step that is a coroutine."""
-
     async def step(*arguments: Any) -> Any:
         return work(*arguments)
 
@@ -159,7 +149,6 @@ def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _port(plan: Plan, shop: Shop) -> ThreadedPort | AsyncPort:
-    """Return the driver's port: to threads, or to one event loop."""
     if plan.system in (System.DBOS_SQLITE_THREADS, System.DBOS_POSTGRES_THREADS):
         workflow = _in_threads(shop)
 

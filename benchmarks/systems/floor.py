@@ -80,18 +80,9 @@ def write_history(
     span_ms: int,
     progress: Callable[[str], None] = lambda _: None,
 ) -> float:
-    """Write orders that began, evenly distributed, within the last `span_ms`.
+    """Write orders spread evenly over the last `span_ms`, and return the bytes on disk per order.
 
-    Args:
-        data: new data directory.
-        transactions: number of orders.
-        plan: lines and seed of the orders.
-        span_ms: also the log's retention meanwhile. A deployment with the same retention purges
-            from the first second as fast as it would after running at that rate for ever.
-        progress: called with a line now and then.
-
-    Returns:
-        Bytes on disk per order.
+    A deployment whose retention is `span_ms` then purges at its steady-state rate from the start.
     """
     workload = orders.workload_of(Plan(orders=transactions, lines=plan.lines, seed=plan.seed))
     clock = _Past(time.time_ns() // 1_000_000 - span_ms, span_ms - MARGIN_MS, transactions)
@@ -119,7 +110,6 @@ class _Past:
         self.written = 0
 
     def now_ms(self) -> int:
-        """Return the time of the present order, Unix ms."""
         return self._begin_ms + self._span_ms * self.written // self._transactions
 
 
@@ -146,11 +136,7 @@ class _Placed(NamedTuple):
 
 
 class OrderWriter:
-    """Makes orders durable like a deployment: the same records, rows and values in the same order.
-
-    Args:
-        stores: the stores, with seed data.
-    """
+    """Writes the same records, rows and values as a deployment, in the same order."""
 
     def __init__(self, stores: BaselineStores) -> None:
         self._stores, self._saga = stores, stores.app.saga("place_order")
@@ -344,8 +330,6 @@ Plain = dict[str, Any]
 
 
 class StepContent(NamedTuple):
-    """A step's request and result."""
-
     request: Plain
     result: Plain
 

@@ -33,7 +33,6 @@ _ENVIRONMENT = {"RAY_worker_niceness": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 
 def run(plan: Plan) -> Measured:
-    """Run a plan on a new Ray."""
     os.environ.update(_ENVIRONMENT)
     ray.init(address="local", include_dashboard=False, log_to_driver=False, num_cpus=os.cpu_count())
     try:
@@ -43,18 +42,13 @@ def run(plan: Plan) -> Measured:
 
 
 class Saga:
-    """The orders and the seed data over the four actors.
-
-    Args:
-        actors: handles by service.
-    """
+    """The orders and the seed data over the four actors."""
 
     def __init__(self, actors: Mapping[str, Any]) -> None:
         self._stock, self._money = actors["inventory"], actors["payment"]
         self._parcels, self._outbox = actors["shipping"], actors["notification"]
 
     async def load_seed_data(self, _: str, data: dict[str, Any]) -> str:
-        """Load stock and credit."""
         await self._stock.receive.remote(data["stock"])
         await self._money.deposit.remote(data["accounts"])
         return ""
@@ -115,7 +109,6 @@ def _servers() -> list[int]:
 
 
 def _pids(actors: Mapping[str, Any]) -> dict[str, list[int]]:
-    """Return the actors' pids by name."""
     asked = {name: actor.__ray_call__.remote(_pid) for name, actor in actors.items()}
     return {name: [ray.get(pid)] for name, pid in asked.items()}
 

@@ -47,13 +47,7 @@ _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND sa
 
 
 def run(plan: Plan) -> Measured:
-    """Run a plan, from the start of Ray to the audit.
-
-    Raises:
-        DefiniteError: E_CONFIG, E_DATA_DIR...: nothing was measured.
-        IndefiniteError: E_UNREACHABLE.
-        TimeoutError: the deployment did not finish starting; nothing was measured.
-    """
+    """Run a plan, from the start of Ray to the audit."""
     with data_directory(plan) as data:
         began_ms, began_s = time.time_ns() // 1_000_000, time.perf_counter()
         with connect(data, app=SHOP, settings=_settings(plan, data)) as client:
@@ -165,7 +159,6 @@ class _Run:
 
 
 def summary(tally: Tally, usage: Usage) -> Measured:
-    """Return the counts, times and costs of a run."""
     count, _ = orders.counts_of(tally)
     cost = {role: seconds * 1e6 / max(count, 1) for role, seconds in sorted(usage.cpu_s.items())}
     # Moved to the end

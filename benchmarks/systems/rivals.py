@@ -1,4 +1,4 @@
-"""Ports through which the drivers place orders with other systems: coroutines or functions."""
+"""Shared by the systems that raytx is compared with: ports for the drivers, and a simple shop."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ class AsyncPort:
         self._thread.join()
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        """Start a transaction without waiting for its outcome."""
         handle = Handle(key, 0, _no_cancel)
         self._loop.call_soon_threadsafe(self._start, handle, saga, data)
         return handle
@@ -60,12 +59,7 @@ class AsyncPort:
 
 
 class ThreadedPort:
-    """A driver's `Port` that runs each order on a thread of a pool.
-
-    Args:
-        sagas: by name, the function that runs an order.
-        threads: number of threads.
-    """
+    """A driver's `Port` that runs each order on a thread of a pool."""
 
     def __init__(self, sagas: Mapping[str, Place], threads: int) -> None:
         self._sagas = sagas
@@ -78,7 +72,6 @@ class ThreadedPort:
         self._pool.shutdown()
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        """Queue a transaction without waiting for its outcome."""
         handle = Handle(key, 0, _no_cancel)
         self._pool.submit(self._run, handle, saga, data)
         return handle
@@ -118,7 +111,6 @@ class Stock:
         self._sold: dict[str, list[tuple[str, int]]] = {}
 
     def receive(self, lines: Lines) -> None:
-        """Add units."""
         for line in lines:
             self._on_hand[line["sku"]] = self._on_hand.get(line["sku"], 0) + line["quantity"]
             self._received += line["quantity"]
@@ -138,7 +130,6 @@ class Stock:
         return True
 
     def put_back(self, order_id: str) -> None:
-        """Revert `take`."""
         for sku, quantity in self._sold.pop(order_id, ()):
             self._on_hand[sku] += quantity
 
@@ -157,7 +148,6 @@ class Money:
         self._paid: dict[str, tuple[str, int]] = {}
 
     def deposit(self, lines: Lines) -> None:
-        """Add money."""
         for line in lines:
             self._balance[line["account"]] = (
                 self._balance.get(line["account"], 0) + line["amount_minor"]
@@ -173,7 +163,6 @@ class Money:
         return True
 
     def refund(self, order_id: str) -> None:
-        """Revert `charge`."""
         account, amount_minor = self._paid.pop(order_id, ("", 0))
         if account:
             self._balance[account] += amount_minor
@@ -185,8 +174,6 @@ class Money:
 
 
 class Parcels:
-    """Shipments, one per order."""
-
     def __init__(self) -> None:
         self._tracking: dict[str, str] = {}
 
@@ -200,23 +187,18 @@ class Parcels:
         return self._tracking[order_id]
 
     def adds_up(self, orders: int) -> bool:
-        """Return whether there are that many shipments."""
         return len(self._tracking) == orders
 
 
 class Outbox:
-    """Messages to customers."""
-
     def __init__(self) -> None:
         self._messages: dict[str, tuple[str, str]] = {}
 
     def send(self, order_id: str, email: str, tracking: str) -> None:
-        """Store the confirmation."""
         self._messages[order_id] = (
             email,
             f"Order {order_id} is confirmed, tracking number {tracking}",
         )
 
     def adds_up(self, orders: int) -> bool:
-        """Return whether that many customers got a message."""
         return len(self._messages) == orders

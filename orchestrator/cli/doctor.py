@@ -69,7 +69,6 @@ def _cluster_of(place: Place) -> str:
 
 
 def findings_table(findings: list[Finding]) -> Table:
-    """List the checks with what they found."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for header in ("check", "", "found", "what to do"):
         table.add_column(header, overflow="fold")

@@ -117,15 +117,9 @@ def up(
 
 
 def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) -> Settings:
-    """Make settings from `--set` options, other options, and the settings of the last run.
+    """Combine the `last` run's settings, `chosen` options (None = not given) and `--set` values.
 
-    Args:
-        assignments: `NAME=VALUE`, where the value is JSON or text.
-        last: the settings of the last run, which hold where nothing else is given.
-        chosen: settings that have an option of their own; None = not given.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming the setting.
+    An assignment is `NAME=VALUE` with JSON or text. Errors are E_CONFIG and name the setting.
     """
     values = last | {name: value for name, value in chosen.items() if value is not None}
     for assignment in assignments:
@@ -192,7 +186,7 @@ def down(
             min=0.0,
             max=SECONDS_MAX,
             metavar="S",
-            help="With --drain: wait at most so many seconds.",
+            help="With --drain: wait at most this many seconds.",
         ),
     ] = DRAIN_S_DEFAULT,
     as_json: Json = False,

@@ -1,6 +1,6 @@
-"""A running deployment as other processes see it.
+"""A running deployment as its clients see it.
 
-They find it by its data directory and reach it by its gateway, without Ray.
+They find it through its data directory and reach it through its gateway, without Ray.
 """
 
 from __future__ import annotations
@@ -53,29 +53,13 @@ _ANSWER_S = 1.0
 class Deployment:
     """A deployment that runs in a process of its own.
 
-    Attributes:
-        data_dir: the data directory.
-        app: its services and sagas.
-        app_path: import path of the app.
-        owned: whether this program started it, so that `stop` ends it.
-        namespace: Ray namespace of its actors; changes at every start.
-        address: of Ray's GCS.
-        run: changes at every start.
-        settings: of the deployment.
-        dashboard: URL of Ray's dashboard, or ""; it may answer some seconds after the deployment
-            serves.
-        warnings: what its user should know.
-        input_shapes: the fields of every saga's input, as the deployment has them; None while the
-            client has no connection, since other code may run by then.
-        used: whether an embedded deployment stays for this program too; it does not for one that
-            only looks.
+    `owned` means that this program started it, so that `stop` ends it. `used` means that this
+    program keeps an embedded deployment alive; one that only inspects it does not.
 
-    Args:
-        place: of the deployment.
-        record: the content of its `deployment.json`.
-        app: the app that runs.
-        owned: see above.
-        used: see above.
+    `namespace` (of its Ray actors) and `run` change at every start. `address` is that of Ray's GCS.
+    `dashboard` is a URL or ""; it may answer some seconds after the deployment serves.
+    `input_shapes` has the fields of each saga's input, or None while the client is disconnected,
+    since other code may be running by then.
     """
 
     def __init__(
@@ -106,11 +90,11 @@ class Deployment:
         self._watch = RecordWatch(self.place, record, _ANSWER_S)
 
     def connected(self, record: DeploymentRecord | None) -> None:
-        """Note the run that the client is connected to; None once that connection broke."""
+        """Record the run that the client is connected to; None once the connection is lost."""
         self.input_shapes = None if record is None else record.input_shapes
 
     def current_input_shapes(self) -> dict[str, Shape]:
-        """Return `input_shapes`; without a connection, those of what runs now or ran last."""
+        """Return `input_shapes`; without a connection, those of the current or last run."""
         if (shapes := self.input_shapes) is not None:
             return shapes
         record = None
@@ -119,12 +103,10 @@ class Deployment:
         return (record or self.record).input_shapes
 
     def for_child_process(self) -> Deployment:
-        """Return the same deployment for a process that was forked from this one."""
         return Deployment(self.place, self.record, self.app, used=self.used)
 
     @property
     def actor_names(self) -> list[str]:
-        """Names of all actors: the log, the services, the shards."""
         return actor_names(self.record)
 
     def actor(self, name: str) -> Any:
@@ -144,25 +126,16 @@ class Deployment:
     def ask(
         self, calls: Sequence[tuple[str, str, Payload]], timeout_s: float
     ) -> list[bytes | None]:
-        """Call methods of actors by the gateway, all at once.
+        """Make (actor, method, argument) calls through the gateway, concurrently.
 
-        Args:
-            calls: actor, method and argument of each.
-            timeout_s: for all of them together.
-
-        Returns:
-            The answers; None for each call without one, which may have been executed.
+        The result is None for a call that was not answered in time; it may still have run.
         """
         return self._ask([("call", encode(Call(*call))) for call in calls], timeout_s)
 
     def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
-        """Ask every actor at once for its status; one that does not answer is "unreachable".
+        """Return {role, name, pid, node, epoch, state, restarts, detail} for each actor.
 
-        Args:
-            timeout_s: how long to wait for the slowest.
-
-        Returns:
-            A {role, name, pid, node, epoch, state, restarts, detail} for each of `actor_names`.
+        An actor that does not answer in time has the state "unreachable".
         """
         (answer,) = self._ask([("statuses", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
         found: list[dict[str, Any]] = [] if answer is None else msgspec.msgpack.decode(answer)
@@ -172,28 +145,25 @@ class Deployment:
         ]
 
     def scrape(self, timeout_s: float = STATUS_S) -> str:
-        """Return the metrics that the agents of Ray's nodes have, in Prometheus' text format.
-
-        A comment names each agent that does not answer in time.
-        """
+        """Return the metrics of all nodes in Prometheus' text format; comments name silent ones."""
         (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
         return "# no answer from the supervisor\n" if answer is None else answer.decode()
 
     def serves(self) -> bool:
-        """Return whether the run that this object knows still serves: it has not restarted."""
+        """Return whether the same run still serves, that is, it has not restarted."""
         record = self._watch.running()
         return record is not None and (record.state, record.run) == ("serving", self.run)
 
     def wait_for_end(self) -> None:
-        """Wait until the deployment's process has ended, at most `END_S_MAX`."""
+        """Wait at most `END_S_MAX` for the supervisor to exit."""
         wait_for_exit(self.record.owner, END_S_MAX)
 
     def server_pids(self) -> dict[str, int]:
-        """Return the pids of the own head's GCS and raylet by name; empty on a joined cluster."""
+        """Return the pids of a private head's GCS and raylet; empty on a joined cluster."""
         return dict(self.record.servers)
 
     def stop(self) -> None:
-        """End the deployment if this program started it, else only detach; harmless when repeated.
+        """Stop the deployment if this program started it, otherwise detach. Idempotent.
 
         Accepted transactions are durable, and continue at the next start on the data directory.
         """
@@ -220,13 +190,13 @@ class Deployment:
 
 
 def attach(data_dir: Path | str) -> Deployment:
-    """Find the deployment that runs on a data directory, and wait for one that is starting.
+    """Find the deployment on a data directory, waiting for one that is starting.
 
-    An embedded deployment may end at any time.
+    This does not keep an embedded deployment alive.
 
     Raises:
-        DefiniteError: E_DATA_DIR; E_CONFIG: another version runs there.
-        IndefiniteError: E_UNREACHABLE: nothing runs there.
+        DefiniteError: E_DATA_DIR; E_CONFIG if another version runs there.
+        IndefiniteError: E_UNREACHABLE if nothing runs there.
     """
     return _attach(place_at(data_dir), used=False)
 
@@ -239,16 +209,10 @@ def attach_or_start(
     *,
     address: str | None = None,
 ) -> Deployment:
-    """Find what runs on a data directory, or start an embedded deployment there.
+    """Find the deployment on a data directory, or start an embedded one.
 
-    If several processes try at once, one of them starts it and the others find it.
-
-    Args:
-        data_dir: the data directory.
-        app_path: import path of the app; None for the one that runs or ran there.
-        app: the app, where this program has imported it already.
-        settings: for a deployment that is started.
-        address: of a Ray cluster to start it on; None for a private head.
+    If several processes try at once, one starts it and the others find it. Without `app_path`, the
+    app is the one that runs or last ran there. `settings` and `address` apply only to a start.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -328,7 +292,6 @@ def _start(
 
 
 def _wait_while_taken(place: Place) -> None:
-    """Wait until the process that holds the lock has a deployment, or has ended."""
     until_s = time.monotonic() + START_S_MAX
     while place.is_taken() and place.running() is None and time.monotonic() < until_s:
         time.sleep(POLL_S)

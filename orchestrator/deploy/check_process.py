@@ -56,20 +56,14 @@ def check_deploy(
 ) -> None:
     """Refuse code that would change an open transaction.
 
-    The answer is final only while no transaction can begin.
-
-    Args:
-        place: of the deployment.
-        app_path: import path of the new app.
-        code: its copy; None for the files as they are.
-        entries: what it is imported from, beside the copy and installed packages.
-        progress: called with what is being done.
-        definitions: of the new app, if the caller has them: unchanged code then needs no process.
+    The answer is final only while no transaction can begin. The app is imported from `code` (None:
+    the original files), then from `entries`. If the caller passes the new `definitions`, unchanged
+    code needs no child process.
 
     Raises:
         DefiniteError: E_CONFIG, naming the saga, the step or field, and the remedy;
             E_STORE_REFUSED; E_DATA_DIR.
-        IndefiniteError: E_UNREACHABLE: the database does not answer.
+        IndefiniteError: E_UNREACHABLE if the database does not answer.
     """
     before = stored_definitions(place)
     if place.manifest() is None or is_unchanged(before, definitions):
@@ -98,12 +92,9 @@ def check_deploy(
 class _Task(msgspec.Struct):
     """The work of a child process.
 
-    Attributes:
-        data: names the place.
-        requests: a file with one `NextRequests` of the previous code in each line.
-        app: import path of the app.
-        code: name of the new code's copy; None to run the previous code, which fills that file.
-        after: the last transaction that was skipped.
+    With `code` None, it runs the previous code and writes one `NextRequests` per line to the file
+    `requests`. Otherwise it checks the new code against that file. It resumes `after` the last
+    transaction that was skipped.
     """
 
     data: str

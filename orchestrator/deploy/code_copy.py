@@ -1,13 +1,12 @@
-"""The copy of an app's code that a deployment runs, in its data directory.
+"""The immutable copy of an app's code that a deployment runs, kept in its data directory.
 
-It is made when the app is deployed, and never changes. Every actor, also a restarted one, imports
-from there first (see `code_path`), whatever happens to the original files. What is copied are the
-modules and packages that importing the app loads from outside of installed packages, and those that
-their code names. Everything else beside them in their project is a link to the original, so that
-code which finds its files by `__file__` finds them all.
+Every actor, including a restarted one, imports from the copy first (see `code_path`), whatever
+happens to the original files. The copy contains the modules and packages that the app loads from
+outside installed packages, and those that their code names. The rest of their project is symlinked,
+so code that locates files through `__file__` still finds them.
 
-For a cluster the copy is a whole folder, or empty where the nodes have the code. It reaches other
-machines through the database.
+On a cluster the copy is a whole folder, or empty if the nodes have the code installed. It reaches
+other machines through the database.
 """
 
 from __future__ import annotations
@@ -55,8 +54,6 @@ _OWN = "raytx"
 
 
 class CopiedFile(msgspec.Struct, frozen=True):
-    """One file as it was when it was copied."""
-
     source: str
     sha256: str
     bytes: int
@@ -64,24 +61,16 @@ class CopiedFile(msgspec.Struct, frozen=True):
 
 
 class StepShape(msgspec.Struct, frozen=True):
-    """What a step of a saga needs of the app."""
-
     step: str
     service: str
     operation: str
 
 
 class DeployedCode(msgspec.Struct, frozen=True):
-    """The manifest of a copy.
+    """The manifest of a copy, whose folder is named after `digest`.
 
-    Attributes:
-        digest: of entries and files; also the name of the copy's folder.
-        entries: what is imported from, as paths inside the copy, the first one first.
-        files: the copied files by their paths inside the copy.
-        links: what was not copied, by paths inside the copy.
-        sagas: the steps of every version of a saga, by `name version`.
-        warnings: what its user should know.
-        working_dir: the folder that was copied as a whole, for a cluster.
+    `entries` (the import path) and the keys of `files` and `links` are paths inside the copy.
+    `sagas` is keyed by `name version`. `working_dir` is the folder that was copied for a cluster.
     """
 
     digest: str
@@ -93,9 +82,9 @@ class DeployedCode(msgspec.Struct, frozen=True):
     working_dir: str = ""
 
     def changed(self) -> list[str]:
-        """Return the original files that have changed since they were deployed, or are gone.
+        """Return the original files that were changed or deleted since the deploy.
 
-        Where all are gone, nothing is returned: the data directory comes from another machine.
+        If all are gone, the data directory comes from another machine, and nothing is returned.
         """
         sources = [file.source for file in self.files.values()]
         if not any(map(os.path.exists, sources)):
@@ -104,7 +93,7 @@ class DeployedCode(msgspec.Struct, frozen=True):
 
 
 def read_code(data_dir: Path, digest: str) -> DeployedCode | None:
-    """Return the manifest of a copy in a data directory; None if there is no copy of that name."""
+    """Return the manifest of a copy in a data directory, or None if there is no such copy."""
     try:
         data = (data_dir / FOLDER / digest / CODE_MANIFEST).read_bytes()
         return msgspec.json.decode(data, type=DeployedCode)
@@ -113,12 +102,7 @@ def read_code(data_dir: Path, digest: str) -> DeployedCode | None:
 
 
 def fetch_code(place: Place, digest: str) -> DeployedCode | None:
-    """Return the manifest of a copy, which is first unpacked if only a shared place has it.
-
-    Raises:
-        DefiniteError: E_DATA_DIR.
-        IndefiniteError: E_UNREACHABLE.
-    """
+    """Like `read_code`, but first unpack a copy that only the database has."""
     if not digest.isalnum():
         return None
     if read_code(place.path, digest) is None and (archive := place.code_archive(digest)):
@@ -135,7 +119,6 @@ def fetch_code(place: Place, digest: str) -> DeployedCode | None:
 
 
 def pack_code(data_dir: Path, code: DeployedCode) -> bytes:
-    """Return a copy as a ZIP archive, for `fetch_code`."""
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as packed:
         for name in (CODE_MANIFEST, *code.files):
@@ -149,12 +132,10 @@ def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
 
 
 def add_deployed_code(directory: Place, app_path: str) -> str:
-    """Let this process import an app from the copy in a data directory, if it finds no other one.
+    """Put the deployed copy on the import path if the app's own files cannot be found.
 
-    That is so where the directory was restored on another machine, and on the nodes of a cluster.
-
-    Returns:
-        The name of the copy; "" if the app's own files are found, or there is no copy.
+    That happens after a restore on another machine, and on the nodes of a cluster. Returns the
+    copy's digest, or "" if it was not added.
     """
     module = app_path.partition(":")[0].partition(".")[0]
     record = None if not module or _is_found(module) else directory.record()
@@ -166,21 +147,14 @@ def add_deployed_code(directory: Place, app_path: str) -> str:
 
 
 def remove_other_code(data_dir: Path, digest: str) -> None:
-    """Remove the copies that nothing runs any more; the caller holds the directory's lock."""
+    """Remove the copies that are no longer used; the caller holds the directory's lock."""
     for path in (data_dir / FOLDER).iterdir():
         if path.name != digest and path.is_dir():
             shutil.rmtree(path, ignore_errors=True)
 
 
 class CodeCopier:
-    """Copies an app's code in another process, which imports the app as a new deployment would.
-
-    Args:
-        data_dir: the data directory.
-        app_path: import path of the app.
-        entries: what it is imported from, beside installed packages.
-        working_dir: see `copy_code`.
-    """
+    """Copies an app's code in another process, which imports the app as a new deployment would."""
 
     def __init__(
         self, data_dir: Path, app_path: str, entries: Sequence[str], working_dir: str | None = None
@@ -191,12 +165,7 @@ class CodeCopier:
         self._process, self._answer = start_importer(__spec__.name, arguments, entries)
 
     def wait(self) -> DeployedCode:
-        """Return the manifest once the copy is complete.
-
-        Raises:
-            DefiniteError: E_CONFIG and others: the app cannot be imported; E_DATA_DIR: there is no
-                space.
-        """
+        """Return the manifest once the copy is complete, or raise the child's `DefiniteError`."""
         with self._answer:
             encoded = self._answer.read()
         code = self._process.wait()
@@ -213,7 +182,6 @@ class CodeCopier:
         return found
 
     def close(self) -> None:
-        """End the process if it still runs."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -223,17 +191,10 @@ class CodeCopier:
 def start_importer(
     module: str, arguments: Sequence[str], entries: Sequence[str], deployed: Sequence[str] = ()
 ) -> tuple[subprocess.Popen[bytes], BinaryIO]:
-    """Run a module in a process that imports an app as a new deployment would.
+    """Run a module in a process that imports from `deployed` first, then from `entries`.
 
-    Args:
-        module: gets the file descriptor of a pipe as its first argument, and answers there, since
-            the app may print when it is imported.
-        arguments: the other arguments.
-        entries: what the app is imported from, beside installed packages.
-        deployed: the entries of a copy, which come first.
-
-    Returns:
-        The process, and the reading end of the pipe.
+    The module answers on a pipe, because the app may print while it is imported. It gets the file
+    descriptor as its first argument. Returns the process and the reading end.
     """
     inherited = [
         entry
@@ -261,13 +222,11 @@ def start_importer(
 def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> DeployedCode:
     """Copy the code of an app that this process has just imported.
 
-    Args:
-        data_dir: gets the copy.
-        app: the app.
-        working_dir: for a cluster, the folder to copy instead, or "" for none.
+    On a cluster, `working_dir` is the folder to copy instead, or "" to copy nothing.
 
     Raises:
-        DefiniteError: E_DATA_DIR: the copy cannot be written; E_CONFIG: the folder is too large.
+        DefiniteError: E_DATA_DIR if the copy cannot be written; E_CONFIG if the folder is too
+            large.
     """
     if working_dir is None:
         projects = _projects(data_dir.resolve(), sys.modules)
@@ -298,16 +257,7 @@ class _Answer(msgspec.Struct):
 
 
 class _Project:
-    """What to copy and to link of one project; the copy has the same structure.
-
-    Attributes:
-        top: the project's folder.
-        place: the path of its copy inside the whole copy.
-        entries: folders that are imported from, with their paths in the copy.
-        copied: the files to copy.
-        folders: the folders to create; what lies in them is copied or linked.
-        linked: the files and folders to link.
-    """
+    """The files to copy and to link for the project in `top`, mirrored at `place` in the copy."""
 
     def __init__(self, top: Path, place: str, data_dir: Path) -> None:
         self.top, self.place, self._data_dir = top, place, data_dir
@@ -317,7 +267,6 @@ class _Project:
         self.linked: list[Path] = []
 
     def inside(self, path: Path) -> str:
-        """Return the path of a file or folder inside the copy."""
         return str(Path(self.place) / path.relative_to(self.top))
 
     def add(self, entry: Path, name: str) -> list[Path]:
@@ -335,7 +284,6 @@ class _Project:
         return [path for path in list(self.copied)[before:] if path.suffix == ".py"]
 
     def finish(self) -> None:
-        """Link everything beside the copied files."""
         for folder in self.folders:
             for path in sorted(folder.iterdir()):
                 if path not in self.copied and path not in self.folders and self._is_kept(path):
@@ -370,10 +318,7 @@ def _is_package(folder: Path) -> bool:
 
 
 def _is_foreign(folder: Path) -> bool:
-    """Return whether a folder is linked and never copied.
-
-    Those are caches, repositories, virtual environments and data directories.
-    """
+    """Return whether a folder is a cache, repository, virtual environment or data directory."""
     return (
         folder.name.startswith((".", "__pycache__"))
         or folder.name in _NOT_OURS
@@ -384,10 +329,7 @@ def _is_foreign(folder: Path) -> bool:
 
 
 def _publish(draft: Path, final: Path, links: Mapping[str, str]) -> None:
-    """Give a complete copy its final name, unless a complete copy has it already.
-
-    After a power loss the existing copy may be incomplete; then it is replaced.
-    """
+    """Rename a complete copy, replacing an existing one only if a power loss damaged that."""
     if (there := read_code(final.parents[1], final.name)) is not None and _is_whole(final, there):
         # Files that were added beside the code since
         for place in links.keys() - there.links.keys():
@@ -432,7 +374,7 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
 
 
 def _whole_folder(top: Path, data_dir: Path) -> _Project:
-    """All files of a folder but hidden ones, which may have passwords, and foreign folders."""
+    """Collect all files except foreign folders and hidden files, which may contain passwords."""
     project, total = _Project(top, "app", data_dir), 0
     project.entries[top] = project.place
     for folder, folders, names in os.walk(top, followlinks=True):
@@ -475,10 +417,7 @@ def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
 
 
 def _names_in(file: Path) -> set[str]:
-    """Return the top-level names that a module may import.
-
-    They are in import statements, and in strings such as "plugins.paper".
-    """
+    """Return the top-level names in a module's imports and in strings such as "plugins.paper"."""
     try:
         tree = ast.parse(file.read_bytes())
     except (SyntaxError, ValueError, OSError):
@@ -610,7 +549,6 @@ def _is_changed(file: CopiedFile) -> bool:
 
 
 def _main(pipe: str, data: str, app_path: str, working_dir: str | None = None) -> None:
-    """Import an app, copy its code, and write the result to the pipe."""
     try:
         answer = _Answer(copy_code(Path(data), load_app(app_path), working_dir).digest)
     except RaytxError as error:

@@ -62,12 +62,9 @@ _ABSENT: Final = object()
 
 
 class Built(NamedTuple):
-    """What a builder made of the results that are known so far.
+    """A builder's output, given a number of `results`.
 
-    Attributes:
-        results: how many it was given.
-        request: empty if it raised.
-        fits: whether the request has the fields of its model.
+    `request` is empty if the builder raised; `fits` says whether it has its model's fields.
     """
 
     results: int
@@ -78,11 +75,8 @@ class Built(NamedTuple):
 class NextRequests(NamedTuple):
     """The requests of a transaction that no ledger has yet.
 
-    Attributes:
-        transaction: its id.
-        by_step: what the builder of each such step gave.
-        has_drifted: it is decided, and this code fails the check for it: an earlier release let in
-            an edit after it had begun.
+    `has_drifted` marks a decided transaction for which even this code fails the check, because an
+    earlier release allowed an edit after it had begun.
     """
 
     transaction: str
@@ -91,14 +85,13 @@ class NextRequests(NamedTuple):
 
 
 class Unfinished(NamedTuple):
-    """A transaction that is open, or has ended while a resolved step is still repeated."""
+    """A transaction that is open, or has ended while a resolved step is still retried."""
 
     id: str
     saga: str
     version: int
 
     def refusal(self, problem: str, remedy: str = _NEW_VERSION) -> DefiniteError:
-        """Make the error that refuses new code because of this transaction."""
         return DefiniteError(
             ErrorCode.CONFIG,
             f"the new code would change open transaction {self.id} of saga {self.saga} version "
@@ -117,21 +110,11 @@ def check_app(
     after: str = "",
     starting: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Refuse an app that would change an unfinished transaction.
+    """Refuse an app that would change an unfinished transaction; raises like `check_deploy`.
 
-    Args:
-        place: of the deployment.
-        app: the new app.
-        definitions: of the new app.
-        previous: `next_requests` of the code that served last, if that can still be imported.
-        after: the app's code runs only for transactions with a higher id.
-        starting: called with a transaction's id before the app's code runs for it, and with ""
-            before more are read.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming the saga, the step or field, and the remedy;
-            E_STORE_REFUSED.
-        IndefiniteError: E_UNREACHABLE: the database does not answer.
+    `previous` is the `next_requests` of the code that served last, if that can still be imported.
+    The app's code runs only for ids above `after`. `starting` is called with each id before that
+    code runs, and with "" before more transactions are read.
     """
     before = stored_definitions(place)
     if is_unchanged(before, definitions):
@@ -358,7 +341,7 @@ class _Replay:
             self._check_complete(what, _NEW_OPERATION, result, _as_reported(row.result))
 
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
-        """Before the decision a prepare may be repeated, and must then have the very same bytes."""
+        """Before the decision a prepare may be retried, and must then have the very same bytes."""
         if not self._has_all_results(step, context):
             return
         old, new = row.request, self._build(step, context)
@@ -469,7 +452,12 @@ def _differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]
 
 
 def definitions_of(app: App, app_path: str, code: str) -> Definitions:
-    """Describe an app that this process has imported; `code` names its copy, "" without one."""
+    """Describe an imported app's sagas; `code` is the digest of its copy, or "".
+
+    Definitions are part of the deployment's record, so backups and copies include them. They are
+    replaced by the same write that publishes the gateway's address: no transaction begins before
+    its definition is stored, and a failed start leaves the previous definitions in place.
+    """
     sagas = {version_key(saga.name, saga.version): _saga(app, saga) for saga in app.sagas}
     return Definitions(app_path, code, _source_digest(app, app_path), sagas)
 
@@ -503,12 +491,10 @@ def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
 
 
 def version_key(saga: str, version: int) -> str:
-    """Return the key of a saga's version in `Definitions.sagas`."""
     return f"{saga} {version}"
 
 
 def operation_of(app: App, step: Step) -> Operation:
-    """Return the handlers and models that run a step."""
     return cast("BoundService", app.by_service[step.service]).bound[step.operation]
 
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 # Between attempts to reconnect to an embedded deployment that restarts
 REJOIN_S = 0.2
-# After so long without a deployment the client logs why its requests wait
+# After this long without a deployment the client logs why its requests wait
 ABSENT_S = 5.0
 LEAVE_S_MAX = 2.0
 # How long the event loop waits for the record in a database
@@ -51,17 +51,12 @@ _READ_BYTES = 1 << 16
 
 
 class GatewayTransport:
-    """One event loop's connection to the gateway, which carries calls to the actors.
+    """One event loop's connection to the gateway, reopened on demand.
 
-    It is opened again whenever it is needed.
-
-    Args:
-        place: the data directory, whose deployment may stop and start again.
-        record: of what runs there now.
-        began: called with the new record after a connection to another run than before.
-        ended: called with the reason when the deployment will not return by itself.
-        stays: whether an embedded deployment stays for this client too, not only for others.
-        connected: called with the record when a connection opens, and with None when it breaks.
+    `began` is called with the new record after connecting to a different run, and `ended` with the
+    reason when the deployment will not come back by itself. `connected` gets the record when a
+    connection opens and None when it breaks. With `stays`, this client keeps an embedded deployment
+    alive.
     """
 
     def __init__(
@@ -85,15 +80,10 @@ class GatewayTransport:
         self._closed = False
 
     def __call__(self, actor: str, method: str) -> GatewayPort:
-        """Make the port of an actor's method."""
         return GatewayPort(self, actor, method)
 
     async def session(self) -> Session:
-        """Return an open connection.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; nothing was sent.
-        """
+        """Return an open connection; if this raises E_UNREACHABLE, nothing was sent."""
         if self._session is not None and self._session.open:
             return self._session
         if self._connecting is None:
@@ -102,11 +92,7 @@ class GatewayTransport:
         return await asyncio.shield(self._connecting)
 
     async def enter(self) -> None:
-        """Connect before the first call.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: the deployment has ended, is about to, or restarts.
-        """
+        """Connect early; raises E_UNREACHABLE if the deployment is stopping or restarting."""
         await self.session()
 
     async def leave(self) -> bool:
@@ -123,7 +109,7 @@ class GatewayTransport:
         return ends
 
     def close(self) -> None:
-        """End the connection; the outcome of calls under way stays unknown."""
+        """Close the connection; the outcome of calls in flight remains unknown."""
         self._closed = True
         for task in (self._connecting, self._rejoining, self._presence):
             if task is not None:
@@ -151,7 +137,7 @@ class GatewayTransport:
         return session
 
     async def _register(self, session: Session) -> None:
-        """Have an embedded deployment stay for as long as this connection is open."""
+        """Keep an embedded deployment alive while this connection is open."""
         self._presence = asyncio.get_running_loop().create_task(session.call("stay", os.getpid()))
         self._presence.add_done_callback(_retrieve_exception)
         try:
@@ -168,11 +154,7 @@ class GatewayTransport:
             raise _unreachable(f"the deployment on {self._place.data} is about to end")
 
     def _running(self) -> DeploymentRecord:
-        """Return the record of the deployment that serves.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: none does.
-        """
+        """Return the record of the serving deployment, or raise E_UNREACHABLE."""
         try:
             record = self._watch.running()
         except RaytxError as error:
@@ -227,7 +209,7 @@ class GatewayTransport:
 
 
 def silence_of(record: DeploymentRecord, name: str) -> str:
-    """Say that the gateway of a deployment does not answer, and on a cluster what to do."""
+    """Describe a gateway that does not answer, with the remedy on a cluster."""
     if not record.on_cluster:
         return f"{name} does not answer"
     return (
@@ -239,15 +221,9 @@ def silence_of(record: DeploymentRecord, name: str) -> str:
 def ask(
     address: Address, requests: Sequence[tuple[str, Payload]], timeout_s: float
 ) -> list[bytes | None]:
-    """Call a gateway from a thread without an event loop.
+    """Call a gateway's methods concurrently, from a thread without an event loop.
 
-    Args:
-        address: the gateway's.
-        requests: its methods with their arguments; all are called at once.
-        timeout_s: for all answers together.
-
-    Returns:
-        The answers; None for each call that had none in time, or whose method raised an error.
+    The result is None for each call that timed out or raised an error.
     """
     answers: dict[int, bytes] = {}
     until_s = time.monotonic() + timeout_s
@@ -269,8 +245,6 @@ def ask(
 
 
 class GatewayPort:
-    """Calls one method of one actor by the gateway, which calls it through Ray."""
-
     def __init__(self, transport: GatewayTransport, actor: str, method: str) -> None:
         self._transport, self._actor, self._method = transport, actor, method
         self.timeout_s: float | None = CALL_S_MAX
@@ -279,11 +253,7 @@ class GatewayPort:
         return f"GatewayPort({self._actor}.{self._method})"
 
     async def call(self, payload: Payload | str) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
+        """Call once; if this raises E_UNREACHABLE, the call may still have run."""
         try:
             async with asyncio.timeout(self.timeout_s):
                 session = await self._transport.session()

@@ -1,4 +1,4 @@
-"""Find and end what a killed deployment left on this machine, before the next one starts."""
+"""Finds and kills the processes that a killed deployment left on this machine."""
 
 from __future__ import annotations
 
@@ -24,16 +24,10 @@ _DRIVER_LOG = "python-core-driver-"
 
 
 def clean_up(directory: Place) -> DeploymentRecord | None:
-    """End the processes of a killed deployment, since they hold the databases.
+    """Kill the processes of a killed deployment, since they hold the databases.
 
-    The caller holds the directory's lock.
-
-    Returns:
-        The record of a deployment that had not been stopped; None where there is nothing to clean
-        up.
-
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE: a process cannot be ended.
+    The caller holds the directory's lock. Returns that deployment's record, or None if the last one
+    was stopped cleanly. Raises E_DATA_DIR_IN_USE if a process survives.
     """
     record = directory.record()
     if record is None or record.state == "stopped":

@@ -1,4 +1,4 @@
-"""Which addresses only this machine reaches."""
+"""Recognizes addresses that only this machine can reach."""
 
 from __future__ import annotations
 
@@ -6,11 +6,7 @@ import ipaddress
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches a host; no name but `localhost` is looked up or trusted.
-
-    Args:
-        host: an address, with or without brackets, or a name; without its port.
-    """
+    """Return whether a host (without port) is loopback; the only trusted name is `localhost`."""
     try:
         # Before Python 3.13, `is_loopback` is false for an IPv4-mapped address
         address = ipaddress.ip_address(host.strip("[]"))

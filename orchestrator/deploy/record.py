@@ -1,4 +1,4 @@
-"""Follows the record of a deployment for its clients, also while its database is away."""
+"""Reads a deployment's record, from which other processes learn its state and its actors."""
 
 from __future__ import annotations
 
@@ -24,12 +24,9 @@ POLL_S = 0.05
 
 
 class RecordWatch:
-    """Reads `Place.running` without depending on a server.
+    """Reads `Place.running` without blocking on an unavailable database.
 
-    Args:
-        place: of the deployment.
-        record: of what runs there now.
-        wait_s: how long to wait for a server; its later answer serves the next call.
+    It waits at most `wait_s` for the server; a later answer serves the next call.
     """
 
     def __init__(self, place: Place, record: DeploymentRecord, wait_s: float) -> None:
@@ -38,14 +35,7 @@ class RecordWatch:
         self._reader: threading.Thread | None = None
 
     def running(self, wait_s: float | None = None) -> DeploymentRecord | None:
-        """Return the record of what runs, as far as it is known.
-
-        Args:
-            wait_s: instead of the watch's own.
-
-        Raises:
-            DefiniteError: E_DATA_DIR, a data directory cannot be read.
-        """
+        """Return the latest known record; raises E_DATA_DIR if a directory is unreadable."""
         if not self._place.is_shared:
             return self._place.running()
         if self._reader is None or not self._reader.is_alive():
@@ -62,11 +52,7 @@ class RecordWatch:
 
 
 def wait_for_deployment(place: Place) -> DeploymentRecord:
-    """Return the record of what runs on a data directory, once it serves.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: nothing runs there, or it does not serve in time.
-    """
+    """Return the record once the deployment serves; raises E_UNREACHABLE if it does not."""
     until_s = time.monotonic() + START_S_MAX
     while True:
         record = place.running()
@@ -84,7 +70,6 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
 
 
 def actor_names(record: DeploymentRecord) -> list[str]:
-    """Return the names of a deployment's actors: the log, the services, the shards."""
     services = [service_actor(name) for name in record.services]
     return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
 

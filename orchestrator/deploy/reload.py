@@ -35,20 +35,14 @@ _WANTED = "wanted"
 def reload_code(
     place: Place, progress: Callable[[str], None] = lambda _: None, working_dir: str = ""
 ) -> DeploymentRecord | None:
-    """Have the deployment on a data directory run the app's code as it is now.
+    """Restart a deployment with the app's current code; return None if that is unchanged.
 
-    Args:
-        place: of the deployment.
-        progress: called with what is being done.
-        working_dir: on a cluster, the folder with the code; "" for where it came from before.
-
-    Returns:
-        The record of the restarted deployment; None if the code has not changed.
+    On a cluster, `working_dir` is the folder with the code; it defaults to the previous one.
 
     Raises:
-        DefiniteError: E_CONFIG and others: the new code cannot be used, and the deployment was not
-            touched; or the new code did not start, and the old one runs again.
-        IndefiniteError: E_UNREACHABLE: nothing runs there, or the deployment did not start again.
+        DefiniteError: the new code was refused and the deployment is untouched; or it did not start
+            and the old code runs again.
+        IndefiniteError: E_UNREACHABLE if nothing runs there, or the deployment did not restart.
     """
     record = wait_for_deployment(place)
     if record.on_cluster:
@@ -84,18 +78,14 @@ def _reload_here(
     if wanted.digest == record.code:
         return None
     check_deploy(place, record.app, wanted, record.app_path, progress)
-    progress("starting everything again with the new code")
+    progress("restarting with the new code")
     _request(place.path, wanted)
     os.kill(record.owner.pid, RELOAD_SIGNAL)
     return _wait(place, record)
 
 
 def wanted_code(data_dir: Path) -> DeployedCode:
-    """Return the code that the last `raytx reload` asked for.
-
-    Raises:
-        DefiniteError: E_CONFIG: there is no copy of it.
-    """
+    """Return the code that the last `raytx reload` requested; raises E_CONFIG if it is gone."""
     path = data_dir / FOLDER / _WANTED
     digest = path.read_text(encoding="utf-8") if path.is_file() else ""
     code = read_code(data_dir, digest) if digest else None

@@ -1,4 +1,4 @@
-"""`raytx down` and `raytx reload` for a supervisor on any machine, by way of the database."""
+"""`raytx down` and `raytx reload` for a supervisor on any machine, through the database."""
 
 from __future__ import annotations
 
@@ -30,21 +30,17 @@ if TYPE_CHECKING:
 
 
 def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
-    """Have the supervisor stop the deployment; without one, take the stores from the actors.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE, the database does not answer.
-    """
+    """Ask the supervisor to stop the deployment; if none answers, fence the actors off."""
     assert isinstance(place, PostgresPlace)
     progress("asking the supervisor to stop the deployment")
     send_request(place.url, STOP)
     state = _wait(place, lambda now: now.request != STOP or not now.is_held(LEASE_S), STOP_S_MAX)
     if state.request == STOP and state.record is not None and state.record.state != "stopped":
-        progress("no supervisor answers: closing the stores to the actors")
+        progress("no supervisor answers: revoking the actors' access to the stores")
         _fence(place, state.record)
         if not _remove_actors(state.record):
-            progress("actors that are left cannot write; the next `raytx up` removes them")
-    # A supervisor on this machine ends at its next look at the record
+            progress("remaining actors cannot write; the next `raytx up` removes them")
+    # A supervisor on this machine ends when it next reads the record
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
 
 
@@ -76,7 +72,7 @@ def reload_cluster(
             ErrorCode.UNREACHABLE,
             f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)",
         )
-    progress("starting everything again with the new code")
+    progress("restarting with the new code")
     place.store_code(wanted.digest, pack_code(place.path, wanted))
     send_request(place.url, wanted.digest)
     state = _wait(place, _is_settled, RELOAD_S_MAX)
@@ -101,8 +97,8 @@ def _wait(place: PostgresPlace, is_done: Callable[[LeaseState], bool], wait_s: f
 
 
 def _fence(place: PostgresPlace, record: DeploymentRecord) -> None:
-    """Take the lease away, and the stores from the actors."""
-    # It counts as running until that is done, so that a command that failed can be repeated
+    """Revoke the supervisor's lease and the actors' access to the stores."""
+    # It counts as running until that is done, so that a command that failed can be retried
     place.write_record(record)
     place.end_run(record.services)
     place.write_record(stopped(record))

@@ -1,7 +1,4 @@
-"""Start and end a supervisor from another process, as `raytx up` and `raytx down` do.
-
-This module does not import Ray.
-"""
+"""Starts and stops a supervisor from another process, for `raytx up` and `raytx down`."""
 
 from __future__ import annotations
 
@@ -50,27 +47,14 @@ def bring_up(
     working_dir: str = "",
     progress: Callable[[str], None] = lambda _: None,
 ) -> tuple[DeploymentRecord, Supervisor]:
-    """Start a supervisor and wait until its deployment serves.
+    """Start a supervisor and wait until its deployment serves; see its options in `supervisor`.
 
-    The supervisor outlives this process unless `foreground` is set.
-
-    Args:
-        place: of the deployment.
-        app_path: import path of the app.
-        settings: of the deployment.
-        address: of a Ray cluster to join; None for a head of its own.
-        dashboard: whether an own head has Ray's dashboard.
-        foreground: the supervisor shares this terminal, and its log goes to stderr instead of
-            `DIR/logs/keeper.log`.
-        embedded: the deployment ends with the last program that uses it, and not only when it is
-            stopped.
-        code: the copy of the app's code to run; "" for a new copy of its files.
-        working_dir: folder with the code for the nodes of a cluster; "" if they have it.
-        progress: called with what is being done.
+    The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, it
+    shares this terminal and logs to stderr instead.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing runs.
-        IndefiniteError: E_UNREACHABLE: the deployment did not start.
+        IndefiniteError: E_UNREACHABLE if the deployment did not start.
     """
     place.prepare()
     command = supervisor_command(
@@ -92,7 +76,7 @@ def bring_up(
     record = place.running()
     if record is None:
         raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"the deployment on {place.data} ended as soon as it served"
+            ErrorCode.UNREACHABLE, f"the deployment on {place.data} stopped right after it started"
         )
     return record, supervisor
 
@@ -107,20 +91,11 @@ def supervisor_command(**options: object) -> list[str]:
 
 
 def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
-    """End the deployment of a data directory, and what a killed one left behind.
-
-    Args:
-        place: of the deployment.
-        progress: called with what is being done.
-
-    Returns:
-        Whether there was anything to end.
+    """Stop a deployment, or clean up after a killed one; return whether there was either.
 
     Raises:
-        DefiniteError: E_DATA_DIR_IN_USE: the deployment belongs to the programs that use it, or
-            another process is just taking the directory.
-        IndefiniteError: E_UNREACHABLE: the Ray cluster that a killed supervisor had joined does not
-            answer.
+        DefiniteError: E_DATA_DIR_IN_USE if it is embedded, or another process is starting one.
+        IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
     if record is not None and (record.on_cluster or not is_local(record.owner)):
@@ -146,11 +121,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
 
 
 def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
-    """Refuse to stop a deployment that ends with the programs that use it.
-
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE, naming those programs.
-    """
+    """Raise E_DATA_DIR_IN_USE for an embedded deployment, naming the programs that use it."""
     if record.keeper:
         return
     (answer,) = (
@@ -244,7 +215,7 @@ def _tail(path: Path) -> str:
 
 
 def _give_up(supervisor: Supervisor) -> None:
-    """End a supervisor that did not start or is not wanted any more; it cleans up after itself."""
+    """Stop a supervisor that failed to start or is no longer wanted; it cleans up itself."""
     supervisor.terminate()
     try:
         supervisor.wait(STOP_S_MAX)
@@ -259,5 +230,5 @@ def _end_supervisor(
     refuse_embedded(place, record)
     progress(f"stopping supervisor {record.owner.pid}")
     if not ask_to_end(record.owner, STOP_S_MAX):
-        progress(f"supervisor {record.owner.pid} does not end: killing it")
+        progress(f"supervisor {record.owner.pid} does not exit: killing it")
         end_process(record.owner, KILL_S_MAX)

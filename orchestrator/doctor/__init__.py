@@ -5,15 +5,13 @@ from typing import NamedTuple
 
 
 class Health(StrEnum):
-    """The result of a check."""
-
     OK = "ok"
     WARN = "warn"
     BAD = "bad"
 
 
 class Finding(NamedTuple):
-    """What one check found; `do` says what to do, and is empty if all is well."""
+    """The result of one check; `do` is the remedy, and is empty if all is well."""
 
     check: str
     health: Health

@@ -1,4 +1,4 @@
-"""What `raytx doctor` checks of a Ray cluster: its nodes, and what happens when one is lost."""
+"""Checks a Ray cluster: its nodes, and how it reacts to the loss of one."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ _HEAD = "node:__internal_head__"
 
 
 def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
-    """Join a cluster, check it, and leave it."""
     try:
         head = join(address, None)
     except RaytxError as error:
@@ -68,7 +67,7 @@ def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
 
 
 def health_checks(settings: Mapping[str, Any]) -> Finding:
-    """Check how long Ray takes to give up a node that is silent; orders wait for so long."""
+    """Check how long Ray takes to declare a silent node dead; orders wait that long."""
     period_ms, timeout_ms, failures = (int(settings[name]) for name in HEALTH_CHECKS)
     longest_s = failures * (period_ms + timeout_ms) / 1_000
     found = f"Ray notices a lost node after {failures * period_ms / 1_000:g} to {longest_s:g} s"
@@ -113,7 +112,9 @@ def _nodes(place: Place) -> Finding:
     if (fewest := min(len(stores), len(shards))) > 1:
         return Finding("nodes", Health.OK, f"{found}; they reach the database")
     health = Health.WARN if fewest else Health.BAD
-    return Finding("nodes", health, found, "add a node: the actors of a lost one need another")
+    return Finding(
+        "nodes", health, found, "add a node: the actors of a lost node need one to move to"
+    )
 
 
 def _ray_settings() -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What `raytx doctor` checks of a PostgreSQL server; each check is a function of its facts."""
+"""Checks a PostgreSQL server; each check is a function of the facts from `read_facts`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raytx.orchestrator.storage.postgres.url import find_url
 Facts = Mapping[str, Any]
 
 LAG_S_MAX, LAG_BYTES_MAX = 1.0, 16 << 20
-# After so many commits beside one snapshot, an update of a popular row takes ten times as long
+# After this many commits beside one snapshot, an update of a popular row takes ten times as long
 SNAPSHOT_AGE_MAX = 20_000
 DEAD_ROWS_MAX = 100_000
 # For the log, a few services, their successors and readers
@@ -37,7 +37,6 @@ def examine_database(data: Path | str) -> list[Finding]:
 
 
 def judge(facts: Facts) -> list[Finding]:
-    """Run every check on what `read_facts` returns."""
     checks = (
         _version,
         _rights,
@@ -76,9 +75,9 @@ def _rights(facts: Facts) -> Finding:
 def _standby(facts: Facts) -> Finding:
     health, count = Health.WARN, facts["standbys"]
     if facts["is_standby"]:
-        found, do = "this server is one", "good for an audit; name the primary to run a deployment"
+        found, do = "this server is one", "fine for an audit; name the primary to run a deployment"
     elif not facts["standby_names"]:
-        found = f"{count} asynchronous: a failover loses the last outcomes" if count else "none"
+        found = f"{count} asynchronous: a failover loses the latest outcomes" if count else "none"
         do = "name one in synchronous_standby_names, unless the storage itself is replicated"
     elif facts["synchronous"]:
         health, found, do = Health.OK, f"{facts['synchronous']} of {count} synchronous", ""

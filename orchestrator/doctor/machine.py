@@ -1,8 +1,4 @@
-"""What `raytx doctor` checks: whether a machine can run a deployment, and what to do where not.
-
-Each check is a function of a `Machine`, which reads versions, disk, clock and limits. Every reading
-is taken when it is asked for.
-"""
+"""Checks whether this machine can run a deployment; each check is a function of a `Machine`."""
 
 from __future__ import annotations
 
@@ -62,12 +58,9 @@ CLOCK_WATCH_S = 0.2
 
 
 def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Finding]:
-    """Run every check in turn; one that cannot be made counts as bad.
+    """Run every check; one that cannot run counts as bad.
 
-    Args:
-        machine: what the checks read.
-        with_ray: whether to start a Ray head, which takes some seconds.
-        with_files: whether the stores are SQLite files on this machine.
+    `with_ray` starts a Ray head, which takes seconds. `with_files` includes the checks for SQLite.
     """
     checks = [check for check in CHECKS if with_files or check not in OF_FILES]
     for check in (*checks, *(SLOW if with_ray else ())):
@@ -85,7 +78,6 @@ def python(machine: Machine) -> Finding:
 
 
 def ray(machine: Machine) -> Finding:
-    """Check the version of Ray."""
     found = machine.package("ray")
     if found and RAY_MIN <= tuple(map(int, found.split(".")[:2])) < RAY_BELOW:
         return Finding("ray", Health.OK, found)
@@ -105,7 +97,6 @@ def msgspec(machine: Machine) -> Finding:
 
 
 def uvloop(machine: Machine) -> Finding:
-    """Check the client's event loop."""
     return _imported(machine, "uvloop", "uvloop.loop")
 
 
@@ -311,23 +302,16 @@ def _dotted(version: tuple[int, ...]) -> str:
 
 
 class Machine:
-    """Reads this machine.
-
-    Args:
-        data: the data directory, which need not exist.
-        watch_s: for how long to watch the clock.
-    """
+    """Takes each reading on demand. The data directory need not exist."""
 
     def __init__(self, data: Path, watch_s: float = CLOCK_WATCH_S) -> None:
         self.data = data.expanduser().absolute()
         self._watch_s = watch_s
 
     def python(self) -> tuple[int, int, int]:
-        """Return the version of this interpreter."""
         return sys.version_info[:3]
 
     def package(self, name: str) -> str:
-        """Return the installed version of a package, "" if there is none."""
         try:
             return version(name)
         except PackageNotFoundError:
@@ -342,7 +326,6 @@ class Machine:
         return ""
 
     def sqlite(self) -> tuple[int, ...]:
-        """Return the version of the SQLite library."""
         return SQLITE_VERSION
 
     @property
@@ -351,7 +334,6 @@ class Machine:
         return next(path for path in (self.data, *self.data.parents) if path.exists())
 
     def file_system(self) -> str:
-        """Return the kernel's name for the data directory's file system, "" if unknown."""
         return file_system_of(self.data)
 
     def free_bytes(self) -> int:
@@ -360,11 +342,7 @@ class Machine:
         return found.f_bavail * found.f_frsize
 
     def fsync_ms(self) -> list[float]:
-        """Return how long some small appends with fsync take, sorted.
-
-        Raises:
-            OSError: the disk refuses it.
-        """
+        """Return the sorted durations of some small appends with fsync."""
         taken = []
         with self._scratch() as file:
             for _ in range(FSYNCS):
@@ -375,11 +353,7 @@ class Machine:
         return sorted(taken)
 
     def locks(self) -> bool:
-        """Return whether a second flock of one file is refused, as it must be.
-
-        Raises:
-            OSError: there are no locks at all.
-        """
+        """Return whether a second flock of one file is refused; raises OSError without locks."""
         with self._scratch() as first:
             second = os.open(f"/proc/self/fd/{first}", os.O_RDWR)
             try:
@@ -425,19 +399,13 @@ class Machine:
         return [str(path) for path in islice(found, 10)]
 
     def clock(self) -> tuple[float, float]:
-        """Watch the clock for a short while.
-
-        Returns:
-            By how many ms the wall clock ran ahead of the monotonic one, and how many ms passed on
-            that.
-        """
+        """Return how far the wall clock ran ahead of the monotonic one, and the ms that passed."""
         wall_ns, mono_ns = time.time_ns(), time.monotonic_ns()
         time.sleep(self._watch_s)
         wall, mono = time.time_ns() - wall_ns, time.monotonic_ns() - mono_ns
         return (wall - mono) / 1e6, mono / 1e6
 
     def now_ms(self) -> int:
-        """Return the Unix time."""
         return time.time_ns() // 1_000_000
 
     def newest_ms(self) -> int | None:
@@ -450,7 +418,6 @@ class Machine:
         )
 
     def open_files(self) -> int:
-        """Return how many files a process may have open."""
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
     def memory_bytes(self) -> int:
@@ -458,7 +425,6 @@ class Machine:
         return min(psutil.virtual_memory().available, _left_in_group())
 
     def processors(self) -> int:
-        """Return how many processors this process may use."""
         return len(os.sched_getaffinity(0))
 
     def listens(self, port: int) -> str:
@@ -480,19 +446,13 @@ class Machine:
         return ""
 
     def socket_directory(self) -> str:
-        """Return the directory in which sockets are created."""
         return tempfile.gettempdir()
 
     def variable(self, name: str) -> str:
-        """Return an environment variable, "" if it is not set."""
         return os.environ.get(name, "")
 
     def starts_ray(self) -> float:
-        """Start a private head, connect and stop it again; returns the seconds until it was there.
-
-        Raises:
-            RaytxError: it did not start.
-        """
+        """Start and stop a private head; return the seconds that the start took."""
         from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head  # noqa: PLC0415 - Ray takes a second to import
 
         began_s = time.monotonic()

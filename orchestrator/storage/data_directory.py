@@ -1,4 +1,4 @@
-"""A place that is a directory: an SQLite database for the log, and one for each service."""
+"""The data location for SQLite: a directory with a database for the log and for each service."""
 
 from __future__ import annotations
 
@@ -31,11 +31,7 @@ from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, 
 
 
 class DataDirectory(Place):
-    """The databases of a data directory, and their manifest `created.json`.
-
-    Args:
-        path: the directory; it need not exist.
-    """
+    """The databases of a data directory, and their manifest `created.json`."""
 
     def __init__(self, path: Path | str) -> None:
         super().__init__(path)
@@ -43,7 +39,6 @@ class DataDirectory(Place):
         self._manifest_path = self.path / "created.json"
 
     def service_path(self, name: str) -> Path:
-        """Path of one service's database."""
         return self.path / "services" / f"{name}.sqlite"
 
     def exists(self) -> bool:

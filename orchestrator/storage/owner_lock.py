@@ -35,14 +35,9 @@ class HeldError(Exception):
 
 
 class OwnerLock:
-    """An exclusive lock on a file, held until `release` or the end of this process.
+    """An exclusive lock on a file (created 0600), held until `release` or process exit.
 
-    Args:
-        path: the lock file; created with mode 0600 where it is missing.
-
-    Raises:
-        HeldError: another process holds it and cannot be ended from here; definite.
-        OSError: the file cannot be opened; definite.
+    Raises `HeldError` if another process holds it and cannot be killed from here.
     """
 
     def __init__(self, path: Path) -> None:

@@ -1,8 +1,4 @@
-"""Name a process so that a reused pid is never mistaken for it, and end exactly that process.
-
-A process is identified by its pid and start time, within one boot of the machine and one pid
-namespace.
-"""
+"""Identifies, signals and waits for processes without being misled by reused pids."""
 
 from __future__ import annotations
 
@@ -21,13 +17,9 @@ if TYPE_CHECKING:
 
 
 class ProcessId(msgspec.Struct, frozen=True):
-    """Identifies one process; stored in lock files and in `deployment.json`.
+    """A pid with its boot, pid namespace and start time (clock ticks after boot).
 
-    Attributes:
-        boot: the kernel's id of the boot.
-        namespace: the pid namespace.
-        pid: reused by the kernel after the process has ended.
-        started: start time, in clock ticks after boot.
+    It is stored in lock files and in `deployment.json`.
     """
 
     boot: str
@@ -37,7 +29,6 @@ class ProcessId(msgspec.Struct, frozen=True):
 
 
 def this_process() -> ProcessId:
-    """The process that calls this function."""
     _, started = _state_and_start(os.getpid())
     return ProcessId(boot_id(), _pid_namespace(), os.getpid(), started)
 
@@ -79,16 +70,10 @@ def wait_for_exit(process: ProcessId, wait_s: float, *, send: signal.Signals | N
 def end_process(
     process: ProcessId, wait_s: float, *, still: Callable[[], bool] = lambda: True
 ) -> bool:
-    """Send SIGKILL to exactly this process and wait for its end.
+    """Send SIGKILL to exactly this process, and return whether it exits in time.
 
-    Args:
-        process: the process to end.
-        wait_s: how long to wait, seconds.
-        still: called just before the signal is sent; False spares the process.
-
-    Returns:
-        Whether the process has ended. False also for a process of another machine, boot or pid
-        namespace, which cannot be checked from here.
+    `still` is called just before the signal; False spares the process. The result is also False for
+    a process of another machine, boot or pid namespace, which cannot be checked from here.
     """
     if not is_local(process):
         return False
@@ -112,12 +97,7 @@ def end_process(
 
 
 def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[ProcessId]:
-    """Send SIGKILL to exactly these processes, never to the caller; returns those still alive.
-
-    Args:
-        processes: those to end.
-        wait_s: how long to wait for all of them together, seconds.
-    """
+    """Send SIGKILL to exactly these processes, never to the caller; returns those still alive."""
     end_s = time.monotonic() + wait_s
     others = [process for process in processes if process.pid != os.getpid() and is_alive(process)]
     return [
@@ -128,15 +108,7 @@ def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[Process
 
 
 def wait_for_end(pidfds: Iterable[int], wait_s: float | None = None) -> list[int]:
-    """Wait until one of some processes ends.
-
-    Args:
-        pidfds: their descriptors, from `os.pidfd_open`.
-        wait_s: how long to wait, seconds; None = without limit.
-
-    Returns:
-        The descriptors of the processes that have ended; empty after `wait_s`.
-    """
+    """Wait until one of the processes exits; return the ready descriptors, or [] on timeout."""
     # Not select(2), which takes no descriptor above 1,023.
     poll = select.poll()
     for pidfd in pidfds:

@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 # A job is quick when it takes at most this long.
 QUICK_S = 0.002
-# After so many quick jobs in a row, wherever they ran, the next short one runs on the loop.
+# After this many quick jobs in a row, wherever they ran, the next short one runs on the loop.
 QUICK_JOBS = 8
-# A job is short when it writes at most so many records or messages.
+# A job is short when it writes at most this many records or messages.
 SHORT_MAX = 16
 
 T = TypeVar("T")
 
 
 class Job(NamedTuple):
-    """What runs in the thread or on the loop, and what gets its result there."""
+    """Work for the thread or the loop; see `Writer.run`."""
 
     work: Callable[[], Any]
     done: Callable[[Any], None]
@@ -40,16 +40,10 @@ class Job(NamedTuple):
 
 
 class Writer:
-    """Runs jobs one after another, in their order; for the event loop that creates it.
+    """Runs jobs in order, one at a time, for the event loop that creates it.
 
-    Args:
-        name: of the thread.
-        failed: called with what a job raised (in the thread or on the loop; `done` is not called
-            then) or what `done` raised (on the loop). The next jobs run afterwards, unless the
-            process has ended by then.
-
-    Attributes:
-        jobs: counts the progress of jobs, for the watchdog.
+    `failed` gets any exception from a job (in the thread or on the loop; `done` is then skipped) or
+    from `done` (on the loop). Later jobs still run. `jobs` counts progress for the watchdog.
     """
 
     def __init__(self, name: str, failed: Callable[[BaseException], None]) -> None:
@@ -75,23 +69,17 @@ class Writer:
         short: bool = False,
         writes: bool = True,
     ) -> None:
-        """Queue a job.
+        """Queue `work`, which never runs during this call; `done` gets its result on the loop.
 
-        Args:
-            work: runs in the thread or on the loop, never during this call.
-            done: called on the loop with the result.
-            short: whether the job writes few rows (`SHORT_MAX`), and so may run on the loop.
-            writes: whether the time it takes says how quick the disk is.
+        A `short` job (see `SHORT_MAX`) may run on the loop. Only jobs that `writes` marks count as
+        evidence of the disk's speed.
         """
         self._waiting.append(Job(work, done, short, writes))
         if not self._busy:
             self._start_next()
 
     async def result(self, work: Callable[[], T]) -> T:
-        """Run a job and return its result.
-
-        It never returns where the job fails: the process ends then, or refuses to serve.
-        """
+        """Run a job; if it fails, this never returns, and the process exits or refuses to serve."""
         future: asyncio.Future[T] = self._loop.create_future()
         self.run(work, lambda value: None if future.done() else future.set_result(value))
         return await future
@@ -116,7 +104,6 @@ class Writer:
         return queue.put
 
     def _start_next(self) -> None:
-        """Start the next job, once the one before it has ended."""
         if self._closed or not self._waiting:
             self._busy = False
             return

@@ -1,10 +1,11 @@
-"""The supervisor: owns a deployment's Ray head, and holds the lock of its data directory.
+"""The supervisor: owns a deployment's Ray head and holds the lock of its data directory.
 
-It runs as `python -m raytx.orchestrator.deploy.supervisor` and ends the deployment when it is asked
-to. If the head loses its GCS or raylet, the supervisor ends everything and executes itself again:
-same pid, fresh process, same data. It joins and leaves another user's cluster, but never repairs
-it. The supervisor of an embedded deployment (`connect`) also ends when the last program that uses
-it has left, in whatever way. For PostgreSQL on a joined cluster, see `cluster_supervisor`.
+If the head loses its GCS or raylet, the supervisor stops everything and re-executes itself with the
+same pid and data. It joins and leaves a user's cluster, but never repairs it. The supervisor of an
+embedded deployment (`connect`) exits when the last program that uses it is gone. For PostgreSQL on
+a joined cluster, see `cluster`.
+
+A supervisor of an earlier release re-executes this module, so its name and options must stay.
 """
 
 from __future__ import annotations
@@ -48,11 +49,11 @@ if TYPE_CHECKING:
 
 EXIT_REFUSED, EXIT_FAILED = 2, 3
 BACKOFF_S_MAX = 30.0
-# While the database is away, the pause between starts stays that after so many failures
+# While the database is unavailable, the pause between starts stays that after this many failures
 AWAY_FAILURES = 2
 # How long to wait until the services have applied what is decided; the next start finishes the rest
 FINISH_S_MAX = 5.0
-# A head that ran for so long does not count as a failed start
+# A head that ran this long does not count as a failed start
 STABLE_S = 60.0
 # Events that the supervisor waits for, beside the end of its head's servers
 UNUSED, RELOAD = "unused", "reload"
@@ -137,7 +138,7 @@ def _supervise(
         lock_fd = lock.pass_on()
         if event == RELOAD:
             _reload(options, deployment, place, code, lock_fd)
-        log_event("head_lost", level="ERROR", message=f"{event} ended: everything is started again")
+        log_event("head_lost", level="ERROR", message=f"{event} exited: restarting the deployment")
         failures = 1 if time.monotonic() - began_s > STABLE_S else options.failures + 1
         deployment.abandon()
     _restart(options, lock_fd, code.digest, failures=failures)
@@ -148,10 +149,7 @@ class Stopped(BaseException):
 
 
 class _Reporter:
-    """Reports progress to the process that started the supervisor.
-
-    It writes JSON lines to a pipe, which is closed once the deployment serves.
-    """
+    """Sends JSON lines to the process that started the supervisor, until the deployment serves."""
 
     def __init__(self, fd: int | None) -> None:
         self._fd = fd
@@ -178,7 +176,7 @@ def _retry_start(
     """Restart after a failed start if the deployment has served before and can again."""
     if options.code_before:
         _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
-    # Its database is away
+    # Its database is unavailable
     if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
         _restart(
             options,
@@ -220,10 +218,7 @@ def _reload(
 
 
 def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
-    """Return the code to run: the copy named in the options, or a new one.
-
-    This process and all that it starts import from there from now on.
-    """
+    """Make this process and its children import from the named copy, or from a new one."""
     code = read_code(data_dir, options.code) if options.code else None
     if code is None:
         with closing(CodeCopier(data_dir, options.app, import_path())) as copying:

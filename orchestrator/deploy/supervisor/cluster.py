@@ -1,10 +1,10 @@
-"""The supervisor of a deployment in PostgreSQL on a joined Ray cluster; it holds nothing.
+"""The supervisor of a deployment in PostgreSQL on a joined Ray cluster; it keeps no state.
 
-The record in the database says what has to run. The supervisor with the lease serves the gateway,
-adopts the run that Ray has, and begins a new one where Ray has none. The others stand by. A
-supervisor that ends leaves the actors running: only `raytx down` stops the deployment.
+The record in the database says what must run. The supervisor with the lease serves the gateway, and
+either adopts the actors that Ray has or begins a new run. Other supervisors stand by. The actors
+outlive their supervisor: only `raytx down` stops the deployment.
 
-Ray ends a driver that has lost its GCS. So a child process does all of this, and is started again.
+Ray terminates a driver that loses its GCS, so the work is done in a restartable child process.
 """
 
 from __future__ import annotations
@@ -75,12 +75,12 @@ if TYPE_CHECKING:
 # Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
 _AGAIN, _DONE = 75, 76
 RETRY_S = 1.0
-# Between two looks at the cluster and its actors: Ray has no events for them
+# Between two polls of the cluster and its actors: Ray has no events for them
 LOOK_S = 1.0
 END_S_MAX = 5.0
-# A new run waits so long for nodes that return, since actors stay where they are placed
+# A new run waits this long for nodes that return, since actors stay where they are placed
 NODES_S_MAX = 5.0
-# An actor waits so long for the database before the nodes are asked whether they reach it
+# An actor waits this long for the database before the nodes are asked whether they reach it
 CUT_OFF_S = 5.0
 STATUS_S = 2.0
 CHECK_S_MAX = 20.0
@@ -92,13 +92,10 @@ def supervise_cluster(
     report: Callable[..., None],
     failed: Callable[[RaytxError], int],
 ) -> int:
-    """Supervise until the deployment is stopped, or a signal handler raises; returns an exit code.
+    """Supervise until the deployment is stopped or a signal handler raises; return the exit code.
 
-    Args:
-        place: of the deployment.
-        options: of the supervisor's command line.
-        report: sends a message to the process that started this one.
-        failed: reports an error, and returns its exit code.
+    `report` sends a message to the starting process; `failed` reports an error and returns its
+    code.
     """
     assert isinstance(place, PostgresPlace)
     # Shared with the children: once one has served or stood by, no error ends the supervisor
@@ -122,7 +119,7 @@ def _wait_for_child(child: int) -> int:
         wait_for_end([pidfd])
     finally:
         os.kill(child, signal.SIGTERM)
-        # A call to a GCS that is away does not end at a signal
+        # A call to a GCS that is unavailable does not end at a signal
         if not wait_for_end([pidfd], END_S_MAX):
             os.kill(child, signal.SIGKILL)
         os.close(pidfd)
@@ -148,7 +145,7 @@ class _Supervisor:
         self._head: Head
 
     def run(self, failed: Callable[[RaytxError], int]) -> NoReturn:
-        # What remains is a signal
+        # Only a signal leaves this value unchanged
         code = _DONE
         try:
             configure_logging("keeper", self._place.path, self._settings.log_level)
@@ -190,7 +187,7 @@ class _Supervisor:
         return self._place.running()
 
     def _await_head(self) -> None:
-        """After the first start, wait for a head that is away."""
+        """After the first start, wait for an unavailable head."""
         while self._has_started[0]:
             with suppress(IndefiniteError, ConnectionError):
                 cluster_id(self._options.address)
@@ -199,7 +196,7 @@ class _Supervisor:
             self._wanted(self._read_patiently())
 
     def _wanted(self, running: DeploymentRecord | None) -> DeploymentRecord | None:
-        """Return the record of what has to run; None where this supervisor's options say that."""
+        """Return the record of what must run, or None if this supervisor's options decide."""
         if self._has_started[0]:
             if running is None or not running.on_cluster:
                 log_event("stopped", status="stopped")
@@ -385,12 +382,14 @@ class _Supervisor:
         log_event("stopped", status="stopped")
 
     def _watch_head(self, joined: bytes) -> None:
-        """In a thread, since calls to Ray block while its GCS is away."""
+        """Runs in a thread, since calls to Ray block while its GCS is unavailable."""
         while not self._lease.is_lost:
             self._pause(LOOK_S)
             with suppress(IndefiniteError):
                 if cluster_id(self._head.address) != joined:
-                    log_event("head_lost", level="ERROR", message="Ray's new head knows no actor")
+                    log_event(
+                        "head_lost", level="ERROR", message="Ray's new head has none of the actors"
+                    )
                     self._exit(_AGAIN)
         log_event("superseded", level="WARNING", message="this supervisor has lost the lease")
         # A first start that `raytx down` has interrupted must not begin again
@@ -398,7 +397,9 @@ class _Supervisor:
 
     def _check_node(self) -> None:
         if not is_own_node_alive():
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "Ray has given up this supervisor's node")
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, "Ray has declared this supervisor's node dead"
+            )
 
     def _note_start(self, record: DeploymentRecord, remark: str) -> None:
         if not self._has_started[0]:
@@ -429,11 +430,7 @@ def _count_nodes(settings: Settings) -> int:
 def refuse_other_options(
     place: Place, running: DeploymentRecord, app_path: str, settings: Settings
 ) -> None:
-    """Refuse a further supervisor that asks for another app or other settings than those that run.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming what differs.
-    """
+    """Raise E_CONFIG if an additional supervisor asks for another app or other settings."""
     has = Settings.model_validate(running.settings)
     other = [] if same_app(app_path, running.app) else ["app"]
     # Simulated failures are no default of a later start
@@ -451,11 +448,9 @@ def refuse_other_options(
 
 
 class ActorRepair:
-    """Looks after the actors of one run.
+    """Replaces dead actors and moves those cut off from the database, which Ray does not do.
 
-    Args:
-        launcher: creates them.
-        may_act: returns whether this supervisor reaches the database, and still has the lease.
+    `may_act` returns whether this supervisor reaches the database and still has the lease.
     """
 
     def __init__(self, launcher: Launcher, may_act: Callable[[], bool]) -> None:
@@ -465,7 +460,6 @@ class ActorRepair:
         self._targets: dict[str, str] = {}
 
     def repair(self) -> None:
-        """Look at every actor once."""
         statuses = statuses_of(self._record, STATUS_S) if self._may_act() else []
         now_s = time.monotonic()
         self._waiting_since_s = {
@@ -484,7 +478,7 @@ class ActorRepair:
                     log_event("actor_replaced", level="WARNING", service=name)
 
     def _move(self, names: list[str]) -> None:
-        """End those whose node cannot log in while another can; a slow server moves nobody."""
+        """Move actors whose node cannot log in while another can; a slow server moves none."""
         nodes = nodes_with(self._launcher.settings.store_resource)
         problems = node_problems(self._launcher.place.data, "", nodes, nodes, CHECK_S_MAX)
         healthy = [node for node, problem in problems.items() if not problem]

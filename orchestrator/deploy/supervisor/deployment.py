@@ -1,6 +1,6 @@
-"""Runs a deployment on Ray: starts its actors, reports their status, and stops exactly them.
+"""Runs a deployment on Ray: checks the nodes, then starts, monitors and stops its actors.
 
-Only this file sets options of actors.
+Only this file sets actor options.
 """
 
 from __future__ import annotations
@@ -95,13 +95,9 @@ Node = dict[str, Any]
 class Supervision(NamedTuple):
     """How a supervisor runs its deployment.
 
-    Attributes:
-        stays: whether it runs until it is stopped (`raytx up`), even if no program uses it.
-        unused: see `Gateway`.
-        code: the copy of the app's code that this process imports from (`code_path`); None for the
-            files as they are.
-        reload_error: why the code of the last `raytx reload` does not run.
-        must_stop: see `Place.hold`.
+    `stays` keeps it running without users (`raytx up`). `code` is the copy that this process
+    imports from, or None for the original files. `reload_error` says why the last reload failed.
+    See `Gateway` for `unused` and `Place.hold` for `must_stop`.
     """
 
     stays: bool = False
@@ -115,11 +111,7 @@ _IN_THIS_PROGRAM = Supervision()
 
 
 class HostedDeployment:
-    """The deployment that this process runs, on the Ray cluster to which it is connected.
-
-    Attributes:
-        record: the content of `deployment.json`.
-    """
+    """The deployment that this process runs, on the Ray cluster to which it is connected."""
 
     def __init__(
         self, place: Place, record: DeploymentRecord, app: App, lock: DirectoryLock
@@ -134,12 +126,7 @@ class HostedDeployment:
         return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
 
     def serve(self, definitions: Definitions, unused: Callable[[], None] | None = None) -> None:
-        """Let clients in, and write the gateway's address to the data directory.
-
-        Args:
-            definitions: of the app; they are stored before a client can begin a transaction.
-            unused: see `Gateway`; None for a deployment that stays without users.
-        """
+        """Open the gateway, and publish its address together with the app's definitions."""
         self._gateway = open_gateway(self._place, self.record, unused)
         self._write(
             state="serving",
@@ -150,17 +137,10 @@ class HostedDeployment:
         )
 
     def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
-        """See `Deployment.statuses`."""
         return statuses_of(self.record, timeout_s)
 
     def stop(self, *, again: bool = False) -> None:
-        """End the deployment; harmless when repeated.
-
-        Accepted transactions are durable, and continue at the next start.
-
-        Args:
-            again: whether this process starts it again at once.
-        """
+        """Stop the deployment; `again` means that this process restarts it at once. Idempotent."""
         if self._lock is None:
             return
         atexit.unregister(self.stop)
@@ -178,13 +158,7 @@ class HostedDeployment:
             lock.release()
 
     def start_dashboard(self) -> None:
-        """Start the own head's dashboard, if it has an address, and wait until it listens.
-
-        That takes 10 s or more.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: it did not start; the deployment serves without it.
-        """
+        """Start the dashboard, if any; on E_UNREACHABLE the deployment serves without it."""
         if self.record.dashboard:
             dashboard = self.record.dashboard
             try:
@@ -196,7 +170,7 @@ class HostedDeployment:
                 self._write(dashboard=dashboard, processes=own_processes())
 
     def abandon(self) -> None:
-        """End an own head that lost a server; this process must execute itself again after that."""
+        """Kill a private head that lost a server; this process must then re-execute itself."""
         atexit.unregister(self.stop)
         abandon()
         self._place.write_record(starting_again(self.record))
@@ -219,26 +193,16 @@ def start_deployment(
     supervision: Supervision = _IN_THIS_PROGRAM,
     progress: Callable[[str], None] = lambda _: None,
 ) -> HostedDeployment:
-    """Run a deployment on a data directory, for as long as this process lives.
+    """Run a deployment for as long as this process lives, creating its databases if needed.
 
-    The databases are created if the directory is new.
-
-    Args:
-        data_dir: the data directory; nothing else may run on it.
-        app_path: import path of the app, `package.module:attribute`.
-        settings: None for those of the last start there (without simulated failures), else the
-            defaults.
-        lock: the directory's, where this process has it already; the caller keeps it if this fails.
-        address: of a Ray cluster to run on, which includes this machine; None for a private head.
-        dashboard: whether to choose an address for Ray's dashboard on an own head;
-            `start_dashboard` starts it.
-        supervision: how this process runs it, if this is a supervisor.
-        progress: called with what is being done.
+    `settings` default to those of the last start, without simulated failures. If the caller passes
+    the directory's `lock`, it keeps it when the start fails. Without the `address` of a cluster
+    that includes this machine, a private head is started. `dashboard` only reserves an address for
+    `start_dashboard`. After an error, nothing is left running.
 
     Raises:
-        DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing is left
-            running.
-        IndefiniteError: E_UNREACHABLE: Ray or an actor did not start; nothing is left running.
+        DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
+        IndefiniteError: E_UNREACHABLE if Ray or an actor did not start.
     """
     place = place_at(data_dir)
     app = checked_app(app_path, settings)
@@ -291,7 +255,7 @@ def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -
 
 
 def _prepare(place: Place, app: App) -> list[str]:
-    """Refuse a place where the app cannot run, else prepare it; returns warnings about it."""
+    """Refuse a data location where the app cannot run, or prepare it and return warnings."""
     if not place.is_shared:
         refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
     warnings = place.check_location()
@@ -300,11 +264,7 @@ def _prepare(place: Place, app: App) -> list[str]:
 
 
 def checked_app(app_path: str, settings: Settings | None) -> App:
-    """Import an app, and check its own settings and those that name its services.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
+    """Import an app and check its settings, and those that name its services (E_CONFIG)."""
     app = load_app(app_path)
     for service in app.services:
         service.check_settings()
@@ -326,7 +286,6 @@ def open_gateway(
 
 
 def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[dict[str, Any]]:
-    """See `Deployment.statuses`."""
     names, handles = actor_names(record), {}
     for name in names:
         with contextlib.suppress(IndefiniteError):
@@ -353,7 +312,6 @@ def node_problems(
     timeout_s: float = START_S_MAX,
     **options: Any,
 ) -> dict[str, str]:
-    """Return `problem_of_this_node` of some nodes, by their ids."""
     check = partial(problem_of_this_node, data, app_path, [one["NodeID"] for one in store_nodes])
     return {
         node: f"cannot run raytx ({_last_line(answer)}): install the same version on every node"
@@ -432,7 +390,6 @@ def new_record(
 
 
 def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> DeploymentRecord:
-    """Return the record with its cluster, and the warnings about that."""
     return replace(
         record,
         address=head.address,
@@ -445,23 +402,13 @@ def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> Deploy
 
 
 class _Launch(NamedTuple):
-    """One actor to create."""
-
     name: str
     actor_class: type
     spec: msgspec.Struct
 
 
 class Launcher:
-    """Creates the actors of a run.
-
-    Args:
-        place: of the deployment.
-        record: of the run.
-        app: the app that runs.
-        head: the cluster that this process is connected to.
-        definitions: of the app, to be stored once the actors serve.
-    """
+    """Creates the actors of a run."""
 
     def __init__(
         self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
@@ -472,11 +419,7 @@ class Launcher:
         self._handles: dict[str, Any] = {}
 
     def check_nodes(self, progress: Callable[[str], None]) -> None:
-        """Check that every node of a joined cluster that may get an actor can run it.
-
-        Raises:
-            DefiniteError: E_CONFIG, naming the nodes and what they lack; E_DATA_DIR.
-        """
+        """Raise E_CONFIG or E_DATA_DIR if a node that may get an actor cannot run it."""
         stores, shards = self.settings.store_resource, self.settings.shard_resource
         if self._head.own:
             return
@@ -500,17 +443,12 @@ class Launcher:
             raise DefiniteError(ErrorCode.CONFIG, text)
 
     def create_all(self, progress: Callable[[str], None]) -> None:
-        """Create all actors at once."""
         for name in actor_names(self.record):
             self.create(name)
         progress(f"starting {len(self._handles)} actors")
 
     def create(self, name: str, node: str = "") -> None:
-        """Create an actor, on the node with this id while that lives.
-
-        Raises:
-            ValueError: it exists.
-        """
+        """Create an actor, preferably on the given node; raises ValueError if it exists."""
         launch = next(one for one in self._launches() if one.name == name)
         options: dict[str, Any] = {
             "name": name,
@@ -578,10 +516,9 @@ class Launcher:
 def _placement(
     launch: _Launch, settings: Settings, head: Head, *, is_shared: bool = False
 ) -> dict[str, Any]:
-    """Return the options that place an actor.
+    """Return the options that put an actor on a node with the configured resource.
 
-    It runs on a node with the resource that the settings name. Without one it runs anywhere if the
-    place is shared, else on this node, which has the databases.
+    Without a resource, it runs on any node with PostgreSQL, and on this node with SQLite.
     """
     if head.own:
         return {}
@@ -637,7 +574,7 @@ def _import_problem(answer: Any) -> str:
     except GetTimeoutError:
         return ""
     except RayError as error:
-        return f"app: the process that imports it ends: {_last_line(error)}"
+        return f"app: the importing process exits: {_last_line(error)}"
 
 
 def _fails_in_actor(message: str) -> DefiniteError:
@@ -688,30 +625,23 @@ def nodes_with(*resources: str | None) -> list[Node]:
 
 
 def check_own_address(address: str) -> None:
-    """Refuse a supervisor that no client could reach at the address of its node.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
+    """Raise E_CONFIG if clients could not reach this supervisor at its node's address."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
             trial.bind((address, 0))
     except OSError as error:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"--address: Ray counts this process to the node {address}, where it cannot listen "
+            f"--address: Ray assigns this process to the node {address}, where it cannot listen "
             f"({error.strerror}): run it on a node, in a container that sees no other node's "
             "processes",
         ) from None
 
 
 def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> str:
-    """In a Ray task: return what an actor would lack here, with what to do; "" if nothing.
+    """Return what an actor would lack on this node, or ""; runs as a Ray task.
 
-    Args:
-        data: names the place.
-        app_path: import path of the app; "" to leave the app out.
-        store_nodes: ids of the nodes that may run the log and services.
+    The app is checked unless `app_path` is empty, and the database only on the `store_nodes`.
     """
     try:
         services = load_app(app_path).services if app_path else ()
@@ -744,11 +674,7 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
 
 
 def describe_problems(problems: Mapping[str, str]) -> str:
-    """Name each problem once, with its nodes; "" if there is none.
-
-    Args:
-        problems: by the node's id; "" for a node without one.
-    """
+    """Name each problem once, with its nodes; `problems` is keyed by node id."""
     addresses: dict[str, list[str]] = {}
     for node in ray.nodes():
         if problem := problems.get(node["NodeID"]):
@@ -757,7 +683,11 @@ def describe_problems(problems: Mapping[str, str]) -> str:
 
 
 class ImportProbe:
-    """An asynchronous Ray actor like the others, which does nothing but import the app."""
+    """An async actor that only imports the app, to explain a start that makes no progress.
+
+    An actor that exits during the import cannot say why, and Ray restarts it forever. Counting
+    restarts would not work: shards also crash at a start until they quarantine a transaction.
+    """
 
     async def problem(self, app_path: str) -> str:
         """Return why the import fails, with the app's line; "" if it succeeds."""

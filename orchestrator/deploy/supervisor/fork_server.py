@@ -40,13 +40,7 @@ _REQUEST_S_MAX = 5.0
 
 
 class ForkServer:
-    """A fork server in a process of its own; it ends with this process.
-
-    Workers can ask for a fork from now on. They wait until it has been started.
-
-    Args:
-        head_dir: the private directory of the head.
-    """
+    """Runs the fork server, which exits with this process. Requests queue until `start`."""
 
     def __init__(self, head_dir: Path) -> None:
         self._head_dir = head_dir
@@ -57,16 +51,10 @@ class ForkServer:
 
     @property
     def pid(self) -> int | None:
-        """The process that forks; None unless it was started."""
         return None if self._process is None else self._process.pid
 
     def start(self, raylet: int, modules: Sequence[str]) -> None:
-        """Start the process.
-
-        Args:
-            raylet: pid of the head's raylet.
-            modules: what workers need; those that are not of raytx are left to the workers.
-        """
+        """Start the process for the raylet with this pid; it imports only raytx's `modules`."""
         own = [name for name in modules if name.partition(".")[0] == "raytx"]
         # An open file in this directory is what marks the head's processes
         with self._listener, (self._head_dir / "fork_server.log").open("wb") as log:
@@ -82,7 +70,7 @@ class ForkServer:
             )
 
     def close(self) -> None:
-        """End the server; the workers that it forked go on."""
+        """Kill the server; the workers that it forked keep running."""
         self._listener.close()
         if self._process is not None:
             self._process.kill()
@@ -132,10 +120,7 @@ def _fork_workers(listener: socket.socket) -> bool:
 
 
 def _is_fork(connection: socket.socket) -> bool:
-    """Fork the worker that a connection asks for; returns True there.
-
-    One that is not forked has no answer, and starts by itself.
-    """
+    """Fork the requested worker and return True in it; an unanswered worker starts by itself."""
     connection.settimeout(_REQUEST_S_MAX)
     with ExitStack() as received, suppress(OSError, ValueError):
         _, files, _, _ = socket.recv_fds(connection, 1, 3)
@@ -154,7 +139,7 @@ def _fixed(environment: Any) -> dict[str, str]:
 
 
 def _take_over(request: Any, files: Sequence[int], connection: socket.socket) -> None:
-    """Take the place of the process that sent the request, and tell it so."""
+    """Replace the process that sent the request, and notify it."""
     from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]  # noqa: PLC0415 - it takes a second, and `main` has imported it
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -1,8 +1,8 @@
-"""Which variables named RAY_* a Ray head of raytx takes from the environment.
+"""Selects the RAY_* environment variables that a private head inherits.
 
-A shell, a container or a Ray task sets such variables for another cluster: its store, its address,
-its namespace, hooks that change what workers run. Ray reads most of them when it is imported, so a
-process that starts a head needs `supervisor_environment` from its beginning.
+Shells, containers and Ray tasks set such variables for other clusters: their store, address,
+namespace and worker hooks. Ray reads most of them on import, so a process that starts a head must
+be launched with `supervisor_environment`.
 """
 
 from __future__ import annotations
@@ -56,13 +56,7 @@ def changes_for_head(environment: Mapping[str, str]) -> dict[str, str | None]:
 
 
 def supervisor_environment(environment: Mapping[str, str], *, own_head: bool) -> dict[str, str]:
-    """Return the whole environment of a supervisor that is about to be started.
-
-    Args:
-        environment: the environment of the process that starts it.
-        own_head: whether it starts a head; else it joins a cluster, which the variables are meant
-            for.
-    """
+    """Return a new supervisor's environment; one that joins a cluster keeps its RAY_* variables."""
     changes = changes_for_head(environment) if own_head else {_UV: "0"}
     return {
         name: value for name, value in (dict(environment) | changes).items() if value is not None

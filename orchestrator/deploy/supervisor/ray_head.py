@@ -1,9 +1,9 @@
 """This process's connection to Ray: a private head of its own, or an existing cluster.
 
-A process has one connection. Its deployments and clients share it, and the last one that leaves
-closes it, but only if raytx opened it. An own head is private: it listens on loopback, only this
-user can read its token, its sockets and logs are in a directory of its own, its ports are free
-ones, and there is no "current cluster" file that would redirect other programs to it.
+Deployments and clients in one process share the connection. The last to leave closes it, but only
+if raytx opened it. A private head listens on loopback and on free ports, keeps its token, sockets
+and logs readable by this user only, and writes no "current cluster" file that would redirect other
+programs to it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ray._private.authentication.http_token_authentication import get_auth_heade
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.node import Node
 from ray._private.parameter import RayParams
-from ray._raylet import (  # type: ignore[attr-defined]  # type: ignore[attr-defined]
+from ray._raylet import (  # type: ignore[attr-defined]
     AuthenticationMode,
     AuthenticationTokenLoader,
     Config,
@@ -81,7 +81,7 @@ _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 # With any other address, even one on loopback, Ray's servers listen on all interfaces
 _LOOPBACK = "127.0.0.1"
 # The same address for those who connect. `ray.init` and Ray's commands would replace the plain one
-# by the address of the default route, where an own head does not listen.
+# by the address of the default route, where a private head does not listen.
 _LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
 # Enough for a service and the shard or the log that dies with it
 WARM_WORKERS = 2
@@ -90,7 +90,7 @@ WARM_WORKERS = 2
 PERIOD_S = 2.0
 # As in Ray's own processes: HTTP_PROXY is not meant for them
 CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
-# Workers that were idle for so long are replaced
+# Workers that were idle this long are replaced
 _KEPT_S = 24 * 3_600
 _ANSWER_S = 60.0
 # In the command line of a worker without an actor: once it is ready, and before
@@ -98,7 +98,7 @@ _READY, _STARTING = b"ray::IDLE", (b"ray_worker.py", b"fork_server")
 
 
 class ReservedPorts:
-    """Ports that stay free for this head's servers, until they are released or the process ends."""
+    """Keeps ports free for a head's servers, which listen seconds after their ports are chosen."""
 
     def __init__(self) -> None:
         self._held = ExitStack()
@@ -124,7 +124,6 @@ class ReservedPorts:
         return 0
 
     def release(self) -> None:
-        """Give all ports back."""
         self._held.close()
 
 
@@ -136,14 +135,9 @@ def _reusing_socket() -> socket.socket:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The cluster that this process is connected to.
+    """The cluster that this process is connected to, at the `address` of its GCS.
 
-    Attributes:
-        address: host:port of its GCS.
-        own: whether this process started it.
-        temp_dir: the private directory; None unless it is a head of raytx.
-        token_path: file with the authentication token; None unless it is a head of raytx.
-        dashboard: the URL that was chosen for it, or "".
+    `own` means that this process started it. Only private heads have `temp_dir` and `token_path`.
     """
 
     address: str
@@ -154,7 +148,7 @@ class Head:
 
 
 class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
-    """The servers of an own head: those that ray.init starts, without the ones raytx does not need.
+    """The servers of a private head: those that ray.init starts, minus unneeded ones.
 
     Autoscaler, log monitor and API server take a third of a start's time. The API server is the
     dashboard, which takes longer than all the rest: it is started last, if at all.
@@ -181,7 +175,6 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
         )
 
     def start_api_server(self, **_options: Any) -> None:
-        """Do nothing: the head starts without it."""
         self._webui_url = ""
 
     def start_dashboard(self) -> None:
@@ -209,16 +202,10 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
 
 
 class _Connection:
-    """The process's one connection, and how many use it.
+    """The process's connection and its number of users.
 
-    Attributes:
-        servers: of an own head.
-        ports: of these servers.
-        fork_server: of an own head.
-        warm_workers: on an own head.
-        ours: whether raytx called ray.init, and so must call ray.shutdown.
-        environment: what the changed environment variables were before.
-        release: ends the thread that started the head.
+    `ours` means that raytx called `ray.init` and must call `ray.shutdown`. `environment` has the
+    previous values of changed variables. `release` ends the thread that started the head.
     """
 
     lock = threading.RLock()
@@ -241,17 +228,13 @@ def open_head(
     preload: Sequence[str] = (),
     app_path: str = "",
 ) -> Head:
-    """Use the connection that this process has, or start a private head.
+    """Use this process's connection, or start a private head.
 
-    Args:
-        token_path: where the head's authentication token is written (0600).
-        python_path: what workers import from, before installed packages.
-        dashboard: whether to choose an address for Ray's dashboard; `start_dashboard` starts it.
-        preload: modules that every worker imports when it starts, before it knows its actor.
-        app_path: import path of an app that every worker imports after them.
+    Its workers import from `python_path` first. Before they get an actor, they import the modules
+    in `preload` and then the app. `dashboard` only reserves an address for `start_dashboard`.
 
     Raises:
-        IndefiniteError: E_UNREACHABLE: Ray could not be started (in time); nothing is left behind.
+        IndefiniteError: E_UNREACHABLE if Ray did not start; nothing is left behind.
     """
     with _Connection.lock:
         if not ray.is_initialized():
@@ -260,21 +243,14 @@ def open_head(
 
 
 def keep_warm_workers() -> None:
-    """Keep idle workers on an own head from now on, for actors that restart.
-
-    Harmless when repeated.
-    """
+    """Keep idle workers on a private head, for actors that restart. Idempotent."""
     with _Connection.lock:
         if _Connection.servers is not None and _Connection.warm_workers is None:
             _Connection.warm_workers = WarmWorkers(worker_parents())
 
 
 def start_dashboard() -> None:
-    """Start the own head's dashboard at its address and wait until it listens: 10 s or more.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: it did not start; nothing else depends on it.
-    """
+    """Start the dashboard and wait until it listens (10 s or more), or raise E_UNREACHABLE."""
     servers = _Connection.servers
     if servers is not None:
         try:
@@ -286,16 +262,13 @@ def start_dashboard() -> None:
 
 
 def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
-    """Connect to a running cluster, or use the connection that this process has to it.
+    """Connect to a running cluster (host:port or "auto"), or reuse the connection to it.
 
-    Args:
-        address: host:port of its GCS, or "auto".
-        token_path: authentication token of a head of raytx; None for a cluster that the environment
-            is meant for.
-        working_dir: a folder that Ray brings to this connection's tasks and actors.
+    `token_path` is for a private head; other clusters are configured by the environment. Ray ships
+    `working_dir` to this connection's tasks and actors.
 
     Raises:
-        DefiniteError: E_CONFIG: this process is connected to another cluster.
+        DefiniteError: E_CONFIG if this process is connected to another cluster.
         IndefiniteError: E_UNREACHABLE.
     """
     with _Connection.lock:
@@ -307,10 +280,7 @@ def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
 
 
 def leave() -> None:
-    """End one use of the connection.
-
-    The last one closes it, and ends an own head, if raytx opened it.
-    """
+    """Release the connection; the last user closes it, and a private head, if raytx opened it."""
     with _Connection.lock:
         _Connection.users -= 1
         if _Connection.users > 0:
@@ -321,10 +291,7 @@ def leave() -> None:
 
 
 def abandon() -> None:
-    """End an own head that lost a server; this process must end after that.
-
-    Ray's own shutdown would wait for the lost server.
-    """
+    """Kill a private head that lost a server, for which `ray.shutdown` would wait; then exit."""
     with _Connection.lock:
         head, _Connection.head = _Connection.head, None
         if head is not None and head.own and head.temp_dir is not None:
@@ -343,13 +310,12 @@ def own_processes() -> list[ProcessId]:
 
 
 def own_address() -> str:
-    """Return the address of this process's node in its cluster."""
     own = ray.get_runtime_context().get_node_id()
     return str(next(node["NodeManagerAddress"] for node in ray.nodes() if node["NodeID"] == own))
 
 
 def is_own_node_alive() -> bool:
-    """Return whether the cluster still counts on the node that this process has joined it by."""
+    """Return whether the cluster still considers this process's node alive."""
     own = ray.get_runtime_context().get_node_id()
     return any(node["Alive"] and node["NodeID"] == own for node in ray.nodes())
 
@@ -360,7 +326,7 @@ def scrape_nodes(timeout_s: float) -> str:
 
 
 def server_pids() -> dict[str, int]:
-    """Return the pids of the own head's GCS and raylet, without which the cluster is lost."""
+    """Return the pids of the private head's GCS and raylet, without which the cluster is lost."""
     servers = _Connection.servers
     if servers is None:
         return {}
@@ -368,14 +334,13 @@ def server_pids() -> dict[str, int]:
 
 
 def worker_parents() -> list[int]:
-    """Return the pids of the processes that start the own head's workers."""
+    """Return the pids of the processes that start the private head's workers."""
     fork_server = _Connection.fork_server
     pids = [server_pids().get("raylet"), None if fork_server is None else fork_server.pid]
     return [pid for pid in pids if pid is not None]
 
 
 def write_private(path: Path, text: str) -> None:
-    """Write a file that only this user can read, replacing an existing one."""
     path.unlink(missing_ok=True)
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(fd, "w", encoding="utf-8") as file:
@@ -468,7 +433,7 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
 
 
 def cluster_id(address: str) -> bytes:
-    """Ask a head for the id of its cluster; one that has kept nothing has a new id.
+    """Return the id of a head's cluster, which changes when the head loses its state.
 
     Raises:
         IndefiniteError: E_UNREACHABLE.
@@ -628,11 +593,7 @@ def first_line(error: Exception) -> str:
 
 
 def find_actor(namespace: str, name: str) -> Any:
-    """Return the Ray handle of an actor, in a process that is connected to its cluster.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: the actor does not run now.
-    """
+    """Return the Ray handle of an actor; raises E_UNREACHABLE if it is not running."""
     # Otherwise Ray would start a cluster of its own to look in
     if not ray.is_initialized():
         raise IndefiniteError(
@@ -645,54 +606,41 @@ def find_actor(namespace: str, name: str) -> Any:
 
 
 def kill_actors(namespace: str, names: list[str]) -> None:
-    """End actors for good, as far as they exist."""
+    """Kill those of the actors that exist, without a restart."""
     for name in names if ray.is_initialized() else []:
         with contextlib.suppress(ValueError, RayError, ConnectionError):
             ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
 
 
 def remove_actors(record: DeploymentRecord) -> None:
-    """Remove the actors that a killed supervisor left on a joined cluster.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: the cluster does not answer.
-    """
+    """Remove the actors that a killed supervisor left on a cluster, or raise E_UNREACHABLE."""
     join(record.address, None)
     kill_actors(record.namespace, actor_names(record))
     leave()
 
 
 def exposure_warnings(address: str) -> list[str]:
-    """Return warnings about the cluster that this process is connected to.
-
-    Args:
-        address: host:port of its GCS.
-
-    Returns:
-        Texts for a person, with the remedy; empty where no problem is known.
-    """
     return warnings_of(address, with_token=get_authentication_mode() == AuthenticationMode.TOKEN)
 
 
 def warnings_of(address: str, *, with_token: bool) -> list[str]:
-    """Return the same for a connection that was made with or without a token."""
+    """Warn about a cluster that other machines can reach without a token."""
     if with_token or is_loopback(address.rpartition(":")[0]):
         return []
     text = (
-        f"Ray's authentication is off, and {address} is not on loopback: everybody who can reach "
+        f"Ray's authentication is off, and {address} is not on loopback: anyone who can reach "
         "that port can run code as this user. Start the cluster with RAY_AUTH_MODE=token, or "
-        "close its ports to others"
+        "restrict access to its ports"
     )
     return [text]
 
 
 class WarmWorkers:
-    """Keeps idle workers on the node of this process until it is closed.
+    """Keeps idle workers on this node, so that a dead actor restarts without importing the app.
 
-    A failure is harmless: an actor then waits until a process has started.
-
-    Args:
-        parents: pids of the processes that start the node's workers.
+    Starting Python and importing take most of a restart's time. Ray gives a restarted actor an
+    unused idle worker if there is one, and preloads modules in those (`preload_python_modules`). A
+    failure here only makes restarts slower. `parents` are the pids that start workers.
     """
 
     def __init__(self, parents: Sequence[int]) -> None:
@@ -705,7 +653,6 @@ class WarmWorkers:
         ).start()
 
     def close(self) -> None:
-        """Keep no more workers, and cancel a request under way."""
         self._closed.set()
         self._channel.close()
 
@@ -720,11 +667,7 @@ class WarmWorkers:
 
 
 def unassigned_workers(parents: Sequence[int]) -> list[int]:
-    """Return the pids of workers without an actor, including those that are starting.
-
-    Args:
-        parents: pids of the processes that start the workers.
-    """
+    """Return the pids of workers without an actor, including those that are starting."""
     children = []
     for parent in parents:
         with contextlib.suppress(psutil.NoSuchProcess):

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 WAL_PAGES_FULL: Final = 200
 # While readers prevent a complete checkpoint, the next one follows after 1/16 of the usual pages.
 _RETRIES: Final = 16
-# At so many times the usual length, the owner waits for the readers, and names them in the log.
+# At this many times the usual length, the owner waits for the readers, and names them in the log.
 _HELD: Final = 4
 # How long it waits for them.
 READERS_MS_MAX: Final = 100
@@ -48,16 +48,10 @@ _READ_LOCKS: Final = range(123, 128)
 
 
 class WriteAheadLog:
-    """The write-ahead log of one database, for the connection that writes it.
+    """The write-ahead log of one database, for its writer, which must have read once already.
 
-    Args:
-        connection: the owner's; it must have read already, so that the log exists.
-        path: of the database.
-        files: the disk.
-
-    Attributes:
-        held_bytes: length of the log, where readers prevent its copy and it has several times its
-            usual length; else 0.
+    `held_bytes` is the log's length if readers have let it grow to several times its usual size,
+    and otherwise 0.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: Path, files: Files) -> None:
@@ -107,11 +101,10 @@ class WriteAheadLog:
         self._due = pages + (self._pages if copied == pages else max(self._pages // _RETRIES, 1))
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
     def _wait_for_readers(self, pages: int, wait_ms: int) -> int:
-        """Wait at most so long for the readers of the log, and log their pids if some remain."""
+        """Wait at most `wait_ms` for the readers of the log, and log their pids if some remain."""
         (before_ms,) = self._connection.execute(_BUSY_TIMEOUT).fetchone()
         self._connection.execute(f"{_BUSY_TIMEOUT} = {wait_ms}")
         try:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 BUSY_TIMEOUT_S: Final = 5.0
-# A checkpoint is due when the write-ahead log has so many pages (16 MiB).
+# A checkpoint is due when the write-ahead log has this many pages (16 MiB).
 WAL_PAGES: Final = 4_000
 # Prepared statements that a connection keeps.
 STATEMENTS_MAX: Final = 256
@@ -39,7 +39,7 @@ Connection = sqlite3.Connection
 
 
 def sqlite_error(code: int, name: str, message: str) -> Exception:
-    """What a connection has to raise for an extended result code of SQLite, on any disk."""
+    """Return the exception that a connection raises for an extended SQLite result code."""
     error = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(message)
     error.sqlite_errorcode, error.sqlite_errorname = code, name
     return error
@@ -72,12 +72,9 @@ class Lock(Protocol):
 
 
 class Files(Protocol):
-    """What a database needs of a disk.
+    """The disk operations of a database; all may raise OSError, and `connect` sqlite3.Error.
 
-    Every method may raise OSError, and `connect` sqlite3.Error as well.
-
-    Attributes:
-        wal_pages: how many pages a write-ahead log has when a checkpoint is due.
+    A checkpoint is due when the write-ahead log has `wal_pages` pages.
     """
 
     wal_pages: int
@@ -92,14 +89,10 @@ class Files(Protocol):
         """Open a file; with `create`, a new and empty one replaces what was there."""
 
     def lock(self, path: Path) -> Lock:
-        """Acquire a lock file.
-
-        Raises:
-            HeldError: another process holds it and could not be ended.
-        """
+        """Acquire a lock file; raises `HeldError` if its holder cannot be killed."""
 
     def identity(self, path: Path) -> int:
-        """Which file lies there: its inode, 0 = none; it changes when another one replaces it."""
+        """The file's inode, or 0 if it is missing; this changes when the file is replaced."""
 
     def size(self, path: Path) -> int:
         """Length of a file in bytes."""
@@ -111,13 +104,13 @@ class Files(Protocol):
         """Create a private directory, with the missing ones above it."""
 
     def network(self, path: Path) -> str:
-        """The file system that a file lies on, where it is unsafe for SQLite; else empty."""
+        """The type of the file's file system if that is unsafe for SQLite, otherwise ""."""
 
     def held_elsewhere(self, path: Path) -> str:
         """The process of another machine that holds a lock file; empty without one."""
 
     def sync_directory(self, path: Path) -> None:
-        """Make durable which files a directory has: those created, renamed and removed."""
+        """Make the creation, renaming and removal of a directory's files durable."""
 
     def rename(self, source: Path, target: Path) -> None:
         """Rename a file atomically over another one."""
@@ -157,7 +150,6 @@ class RealFiles:
     wal_pages = WAL_PAGES
 
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
-        """See `Files`."""
         connection = sqlite3.connect(
             f"{path.resolve().as_uri()}?mode={mode}",
             uri=True,
@@ -170,7 +162,7 @@ class RealFiles:
         return connection
 
     def abandon(self, connection: sqlite3.Connection, path: Path) -> None:
-        """See `Files`; a read-only connection is closed last, since it makes no checkpoint."""
+        """Close a read-only connection last, since it makes no checkpoint."""
         try:
             last = self.connect(path, "ro")
             last.execute("BEGIN")
@@ -182,44 +174,35 @@ class RealFiles:
         last.close()
 
     def open(self, path: Path, *, create: bool = False) -> DataFile:
-        """See `Files`."""
         flags = os.O_CREAT | os.O_TRUNC if create else 0
         return _RealFile(os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600))
 
     def lock(self, path: Path) -> Lock:
-        """See `Files`."""
         return OwnerLock(path)
 
     def identity(self, path: Path) -> int:
-        """See `Files`."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             return path.stat().st_ino
         return 0
 
     def size(self, path: Path) -> int:
-        """See `Files`."""
         return path.stat().st_size
 
     def free_bytes(self, path: Path) -> int:
-        """See `Files`."""
         found = os.statvfs(path)
         return found.f_bavail * found.f_frsize
 
     def make_directory(self, path: Path) -> None:
-        """See `Files`."""
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def network(self, path: Path) -> str:
-        """See `Files`."""
         return _network(path.parent)
 
     def held_elsewhere(self, path: Path) -> str:
-        """See `Files`."""
         holder = held_elsewhere(path)
         return f"process {holder.pid}" if holder else ""
 
     def sync_directory(self, path: Path) -> None:
-        """See `Files`."""
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.fsync(fd)
@@ -227,15 +210,12 @@ class RealFiles:
             os.close(fd)
 
     def rename(self, source: Path, target: Path) -> None:
-        """See `Files`."""
         source.rename(target)
 
     def remove(self, path: Path) -> None:
-        """See `Files`."""
         path.unlink(missing_ok=True)
 
     def new_uuid(self) -> str:
-        """See `Files`."""
         return uuid.uuid4().hex
 
 

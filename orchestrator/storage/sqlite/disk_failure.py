@@ -1,5 +1,6 @@
-"""After a disk error, copy the database into new files before anything else is written.
+"""Handles a full disk (see `ReservedSpace`) and a failing one.
 
+After a disk error, the database is copied into new files before anything else is written.
 After a failed fsync the kernel marks the pages clean although they are not on the disk. A later
 fsync succeeds and writes nothing, and whatever is committed to the same file after that is lost
 with those pages at the next loss of power. So a process that meets such an error leaves a note
@@ -53,14 +54,13 @@ class CopyError(Exception):
 
 
 def replace_failed(files: Files, path: Path) -> bool:
-    """Replace a database whose disk has failed by a copy; its owner calls this before opening it.
+    """Replace a database with a copy if its disk has failed, and return whether it had.
 
-    Returns:
-        Whether there was an error to recover from.
+    The owner calls this before opening the database.
 
     Raises:
-        CopyError: it cannot be copied; nothing has been changed.
-        sqlite3.Error, OSError: the disk is full or fails again; the call can be repeated.
+        CopyError: it cannot be copied; nothing was changed.
+        sqlite3.Error, OSError: the disk is full or failed again; the call can be retried.
     """
     if not has_failed(files, path):
         return False
@@ -107,7 +107,6 @@ def lacks_index(error: BaseException) -> bool:
 
 
 def complete_copy_path(path: Path) -> Path:
-    """Path of the complete copy until it replaces the database."""
     return path.with_name(path.name + ".rescued")
 
 
@@ -175,15 +174,10 @@ def _beside(path: Path, suffix: str) -> Path:
 
 
 class ReservedSpace:
-    """The reserved space of one database, for its one owner.
+    """Disk space reserved beside a database, to finish open transactions when the disk is full.
 
-    Args:
-        files: the disk.
-        path: of the database.
-        size: bytes to reserve; 0 = none, and new work may always begin.
-
-    Attributes:
-        held: whether the space is reserved; new work may begin only while it is.
+    New work may begin only while the space is `held`. It is released when the disk fills up, and
+    reserved again once there is room for all of it. A `size` of 0 reserves nothing.
     """
 
     def __init__(self, files: Files, path: Path, size: int) -> None:
@@ -208,18 +202,13 @@ class ReservedSpace:
         return True
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether to try to reserve it again: once a second, but not right after its release.
-
-        Args:
-            now_ms: any clock, ms.
-        """
+        """Whether to try to reserve it again: once a second, but not right after its release."""
         if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
             return False
         first, self._due_ms = not self._due_ms, now_ms + REFILL_EVERY_MS
         return not first
 
     def refill(self) -> bool:
-        """Try to reserve the space again; returns whether that succeeded."""
         self.held = self._reserve()
         if self.held:
             log_event(
@@ -253,16 +242,11 @@ def is_full(error: BaseException) -> bool:
 
 
 def name_cause(files: Files, path: Path, error: BaseException) -> bool:
-    """Find out whether a failed write had no room, and mark the error accordingly.
+    """Turn a failed write's error into SQLITE_FULL if the cause was a lack of space.
 
-    Args:
-        files: the disk.
-        path: of the database.
-        error: becomes an error of SQLite for a full disk, which `is_full` recognises.
-
-    Returns:
-        Whether the cause is known. If not, the disk takes writes again: it was full for a moment,
-        or only one file is broken.
+    SQLite reports a full disk only for ENOSPC; an exhausted quota or a file size limit looks like
+    any failed write. A trial write tells them apart. Returns False if the trial succeeds: the disk
+    was full only briefly, or just one file is broken.
     """
     if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_IOERR_WRITE:
         return True
@@ -278,11 +262,7 @@ def name_cause(files: Files, path: Path, error: BaseException) -> bool:
 
 
 def _try_write(files: Files, path: Path) -> None:
-    """Write a scratch file beside the database.
-
-    Raises:
-        OSError: with the errno that SQLite does not report.
-    """
+    """Write a scratch file beside the database, to get the errno that SQLite does not report."""
     sizes = [
         files.size(one) for one in (path, path.with_name(path.name + "-wal")) if files.identity(one)
     ]

@@ -116,18 +116,7 @@ REMEDY: Final = (
 
 
 def check_directory(path: Path, *, is_new: bool) -> list[str]:
-    """Refuse a new data directory on a file system where its databases would not be safe.
-
-    Args:
-        path: the data directory; it need not exist.
-        is_new: whether it has no databases yet. One that has some is not refused.
-
-    Returns:
-        Warnings for the user of a directory that has databases.
-
-    Raises:
-        DefiniteError: E_DATA_DIR; nothing was created.
-    """
+    """Refuse a new data directory on an unsafe file system; return warnings for an existing one."""
     kind = unsafe_file_system(path)
     if not kind:
         return []
@@ -139,16 +128,7 @@ def check_directory(path: Path, *, is_new: bool) -> list[str]:
 
 
 def check_nodes(path: Path, resource: str, machines: Iterable[str]) -> None:
-    """Refuse a cluster where several machines would open the same databases over the network.
-
-    Args:
-        path: the data directory.
-        resource: the setting `store_resource`.
-        machines: names of the machines that have this resource.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
+    """Raise E_CONFIG if several `machines` would open the same databases over the network."""
     names = sorted(set(machines))
     kind = unsafe_file_system(path)
     if kind and len(names) > 1:
@@ -161,7 +141,7 @@ def check_nodes(path: Path, resource: str, machines: Iterable[str]) -> None:
 
 
 def unsafe_file_system(path: Path) -> str:
-    """The kind of file system that a path lies on, where it is an unsafe one; else empty."""
+    """Return the type of a path's file system if that is unsafe, otherwise ""."""
     kind = file_system_of(path)
     return kind if is_unsafe(kind) else ""
 
@@ -172,7 +152,7 @@ def is_unsafe(kind: str) -> bool:
 
 
 def danger_of(kind: str) -> str:
-    """Why an unsafe file system is one, as the rest of a sentence that names it."""
+    """Return why a file system is unsafe, as a clause that follows its name."""
     if kind in UNSAFE:
         return "where SQLite's write-ahead log can lose and damage data"
     return (
@@ -182,11 +162,7 @@ def danger_of(kind: str) -> str:
 
 
 def file_system_of(path: Path) -> str:
-    """The kind of file system that a path lies on; empty where it cannot be found out.
-
-    Args:
-        path: it need not exist: the nearest directory above it counts.
-    """
+    """Return the file system type of a path or its nearest existing parent; "" if unknown."""
     place = _nearest(path.absolute())
     mount = None
     with contextlib.suppress(OSError):
@@ -221,12 +197,9 @@ def parse_mounts(text: str) -> list[Mount]:
 
 
 def mount_of(place: Path, mounts: Iterable[Mount], number: int = 0) -> Mount | None:
-    """The mount that a path lies on.
+    """Return the mount of a resolved path: by its `number` if known, otherwise by mount point.
 
-    Args:
-        place: an absolute path without symbolic links.
-        mounts: in the order of mountinfo; a later one hides an earlier one at the same mount point.
-        number: the mount's number, where the kernel has reported it; 0 = not known.
+    `mounts` are in mountinfo order: a later one hides an earlier one at the same mount point.
     """
     mounts = list(mounts)
     by_number = {mount.number: mount for mount in mounts}
@@ -263,10 +236,7 @@ def _unescape(text: str) -> str:
 
 
 def _mount_number(place: Path) -> int:
-    """The number of the mount that a path lies on, 0 where the kernel does not report it.
-
-    It is right also where a later mount hides an earlier one, or a folder is mounted twice.
-    """
+    """Return the kernel's id of a path's mount, or 0. It is right even for hidden mounts."""
     fd = os.open(place, os.O_PATH | os.O_CLOEXEC)
     try:
         lines = Path(f"/proc/self/fdinfo/{fd}").read_text(encoding="ascii").splitlines()

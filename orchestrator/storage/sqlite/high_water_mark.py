@@ -28,16 +28,7 @@ _FILE_BYTES = 2 * _SLOT_STRIDE
 
 
 class HighWaterMark:
-    """The high-water mark of one database, open for its one writer.
-
-    Args:
-        path: an existing mark file, see `create_mark`.
-        files: the disk.
-
-    Raises:
-        OSError: it is missing or cannot be opened; definite.
-        ValueError: neither slot is valid; definite.
-    """
+    """An existing mark file, open for its one writer; raises like `read_mark`."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
         self._file = files.open(path)
@@ -54,16 +45,13 @@ class HighWaterMark:
         self._newest, self.sequence = other, sequence
 
     def sync(self) -> None:
-        """Make the mark durable."""
         self._file.sync()
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
 
 def mark_path(database: Path) -> Path:
-    """Path of a database's mark file."""
     return database.with_name(database.name + ".mark")
 
 
@@ -87,13 +75,9 @@ def create_mark(path: Path, uuid: str, files: Files = REAL_FILES, sequence: int 
 
 
 def renew_mark(path: Path, files: Files) -> None:
-    """Copy the mark into a new file, after the disk has failed under the old one.
+    """Copy the mark into a new file after a disk failure; the caller syncs the directory.
 
-    The caller syncs the directory.
-
-    Raises:
-        OSError: either the old file or the new one is in place; both say the same.
-        ValueError: neither slot is valid; definite.
+    After an error, either the old or the new file is in place, and both have the same value.
     """
     uuid, sequence = read_mark(path, files)
     draft = path.with_name(path.name + ".new")

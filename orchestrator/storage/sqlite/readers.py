@@ -21,15 +21,7 @@ from raytx.orchestrator.storage.tables import LOG_KIND, Columns, Snapshot
 
 
 class SqliteSnapshot(SqliteSql, Snapshot):
-    """One snapshot of a database file; it takes no lock.
-
-    Args:
-        path: the database.
-        files: the disk.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or cannot be read.
-    """
+    """A lock-free snapshot of a database file; raises E_STORE_REFUSED if that is unreadable."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
         self._path, self._files = path, files

@@ -29,24 +29,13 @@ if TYPE_CHECKING:
 
 # A pass takes some microseconds for each database, much less than a commit, so a few are enough.
 ALIGN_S_MAX: Final = 10.0
-# So many pages are copied, then synced: a long sync would delay those of the owners.
+# This many pages are copied, then synced: a long sync would delay those of the owners.
 _PAGES: Final = 256
 _SEQUENCE: Final = "SELECT value FROM meta WHERE name = 'sequence'"
 
 
 class Snapshot:
-    """One snapshot of a database, which can be renewed and copied.
-
-    Args:
-        path: the database.
-        files: the disk.
-
-    Attributes:
-        path: the database.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or cannot be read.
-    """
+    """A renewable snapshot of a database; raises E_STORE_REFUSED if that is unreadable."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
         self.path, self._files = path, files
@@ -73,31 +62,22 @@ class Snapshot:
         return _sequence(self._newest) == self._sequence
 
     def renew(self) -> None:
-        """Show the newest commit."""
         self._snapshot.execute("COMMIT")
         self._snapshot.execute("BEGIN")
         self._sequence = _sequence(self._snapshot)
 
     def check_file(self) -> None:
-        """Refuse a snapshot of a file that another one has replaced.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED.
-        """
+        """Raise E_STORE_REFUSED if the file has been replaced."""
         if self._files.identity(self.path) != self._identity:
-            raise unusable(self.path, "another file has just taken its place")
+            raise unusable(self.path, "the file was just replaced")
 
     def copy(self, target: Path, progress: Callable[[int], None]) -> None:
-        """Copy the snapshot into a new database with a mark of its own.
+        """Copy the snapshot into a new database with its own mark; the caller syncs the directory.
 
-        The caller syncs the mark and the directory.
-
-        Args:
-            target: path of the copy.
-            progress: called with the bytes copied so far; what it raises ends the copy.
+        `progress` gets the bytes copied so far, and may raise to cancel.
 
         Raises:
-            StoreError, OSError: the disk of the copy is full or fails.
+            StoreError, OSError: the target's disk is full or fails.
         """
         file = self._files.open(target, create=True)
         copy = self._files.connect(target, "rw")
@@ -122,7 +102,6 @@ class Snapshot:
         create_mark(mark_path(target), uuid, self._files, self._sequence)
 
     def close(self) -> None:
-        """Release the snapshot; harmless when repeated."""
         self._snapshot.close()
         self._newest.close()
 
@@ -150,7 +129,6 @@ def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Sna
 
 
 def _align(snapshots: Sequence[Snapshot]) -> None:
-    """Renew snapshots until all of them show the same moment."""
     end_s = time.monotonic() + ALIGN_S_MAX
     while stale := [snapshot for snapshot in snapshots if not snapshot.is_current()]:
         if time.monotonic() > end_s:
