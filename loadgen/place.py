@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -70,29 +70,18 @@ def place(
     plan, source = prepared.plan, prepared.workload
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
+    loop: Callable[..., Driver | OpenLoop]
     if plan.arrivals is None:
-        driver: Driver | OpenLoop = Driver(
-            client,
-            feed,
-            concurrency=plan.concurrency,
-            patience_s=plan.patience_s,
-            times=times,
-            orders_are=source.orders_are,
-            milestones=milestones,
-            watch=watch,
-            progress=progress,
-        )
+        loop = partial(Driver, client, feed, concurrency=plan.concurrency, milestones=milestones)
     else:
-        driver = OpenLoop(
-            client,
-            feed,
-            [plan.arrivals],
-            patience_s=plan.patience_s,
-            times=times,
-            orders_are=source.orders_are,
-            watch=watch,
-            progress=progress,
-        )
+        loop = partial(OpenLoop, client, feed, [plan.arrivals])
+    driver = loop(
+        patience_s=plan.patience_s,
+        times=times,
+        orders_are=source.orders_are,
+        watch=watch,
+        progress=progress,
+    )
     tally = driver.run()
     orders = tally.orders.outcomes.total()
     return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)

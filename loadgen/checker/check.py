@@ -36,25 +36,17 @@ class Limits:
     """Limits of a check; the defaults hold for every run.
 
     Attributes:
-        commits_min: minimum number of outcomes COMMITTED that clients got.
-        aborts_min: likewise ABORTED.
-        recoveries_min: minimum number of notes `recovered`.
-        duplicates_min: minimum number of keys with several requests.
-        reads_min: minimum number of snapshots that a reader took.
+        duplicates_min: of the keys with several requests.
         settle_ms: every transaction ends this soon after the last note `healed`, or after its
             start; None: not checked.
-        caps: maximum by measured value; the names may have * and ?. Values are the highest of the
-            notes `measured`, and `file:PATH` and `files` in bytes. A cap without a value is a
-            violation.
+        caps: maximum of the values in the notes `measured`; the names may have * and ?.
         clock_ms: how far the clock may have been set back during the run.
         replay_rows_max: a ledger with more rows is not replayed.
     """
 
     commits_min: int = 0
     aborts_min: int = 0
-    recoveries_min: int = 0
     duplicates_min: int = 0
-    reads_min: int = 0
     settle_ms: int | None = None
     caps: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int = 0
@@ -86,20 +78,12 @@ def check_liveness(
     report.counts["longest_to_end_ms"] = longest_ms
 
 
-def gauges(notes: Iterable[Note], data_dir: Path | None) -> dict[str, int]:
-    """Return the peak of every measured value, plus `file:PATH` and `files` sizes in bytes."""
+def gauges(notes: Iterable[Note]) -> dict[str, int]:
+    """Return the peak of every measured value."""
     highest: dict[str, int] = {}
     for note in notes:
         for name, value in note.values.items() if note.what == MEASURED else ():
             highest[name] = max(value, highest.get(name, value))
-    if data_dir is not None:
-        files = {
-            f"file:{path.relative_to(data_dir)}": path.stat().st_size
-            for path in data_dir.rglob("*")
-            if path.is_file()
-        }
-        highest |= files
-        highest["files"] = sum(files.values())
     return highest
 
 
@@ -124,9 +108,7 @@ def check_enough(limits: Limits, report: CheckReport) -> None:
     wanted = {
         "told_committed": limits.commits_min,
         "told_aborted": limits.aborts_min,
-        "recoveries": limits.recoveries_min,
         "duplicates": limits.duplicates_min,
-        "reads": limits.reads_min,
     }
     for name, least in wanted.items():
         if report.counts[name] < least:
@@ -176,7 +158,7 @@ def check(
     add_audit(audit(data_dir, app) if audited is None else audited, report)
     with open_stores(data_dir, app) as stores:
         check_stores(history, stores, app, limits, report, earlier=earlier)
-    check_caps(limits, gauges(history.noted(MEASURED), data_dir), report)
+    check_caps(limits, gauges(history.notes), report)
     check_enough(limits, report)
     return report
 

@@ -42,11 +42,12 @@ def check_answers(history: History, found: Transactions, report: CheckReport) ->
     claims: dict[str, Claims] = {}
     for operation in history.operations:
         _gather(claims.setdefault(operation.key, Claims()), operation, report)
+        report.counts["operations"] += 1
+        report.counts[f"told_{operation.outcome.name.lower()}"] += 1
     whole = not history.killed
     for key, claim in claims.items():
         _check_key(key, claim, found.by_key.get(key), report, whole=whole)
         report.counts["duplicates"] += claim.calls > 1
-    _count(history.operations, report)
     if not whole:
         names = ", ".join(sorted(set(history.killed)))
         report.left_out.append(
@@ -133,28 +134,10 @@ def _check_unanswered(
                 f"a client was refused, so nothing may have begun, but the log says {logged}",
             )
         return
-    state = (
-        "absent"
-        if logged is None
-        else "committed"
-        if logged.committed
-        else "aborted"
-        if logged.aborted
-        else "open"
-    )
+    state = "absent"
+    if logged is not None:
+        state = "committed" if logged.committed else "aborted" if logged.aborted else "open"
     report.counts[f"unknown_{state}"] += 1
-
-
-def _count(operations: Iterable[Operation], report: CheckReport) -> None:
-    names = {
-        Answer.COMMITTED: "told_committed",
-        Answer.ABORTED: "told_aborted",
-        Answer.REJECTED: "told_rejected",
-        Answer.UNKNOWN: "told_unknown",
-    }
-    for operation in operations:
-        report.counts["operations"] += 1
-        report.counts[names[operation.outcome]] += 1
 
 
 _APPLIED = frozenset({"COMMITTED", "DONE"})

@@ -32,7 +32,7 @@ class Invariant(StrEnum):
     FENCED = "F", "epochs only rise"
     REPLAYED = "R", "the state equals a replay of the ledger"
     BOUNDED = "B", "memory, queues and files are within their caps"
-    ENOUGH = "N", "the run had enough commits, aborts, recoveries, duplicates and reads"
+    ENOUGH = "N", "the run had enough commits, aborts and duplicates"
 
     def __new__(cls, letter: str, meaning: str = "") -> Self:
         invariant = str.__new__(cls, letter)

@@ -6,6 +6,7 @@ import random
 from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol, Self
 
@@ -75,11 +76,8 @@ class Arrivals:
         return ()
 
     def offsets(self) -> Iterator[int]:
-        draw, rate_per_s, end_ns = (
-            random.Random(self.seed),
-            self.rate_per_s,
-            int(self.duration_s * NS),
-        )
+        draw, rate_per_s = random.Random(self.seed), self.rate_per_s
+        end_ns = int(self.duration_s * NS)
         at_ns = int(draw.expovariate(rate_per_s) * NS)
         while at_ns <= end_ns:
             yield at_ns
@@ -87,13 +85,9 @@ class Arrivals:
 
     def share(self, index: int, of: int) -> Arrivals:
         """Poisson processes add up to one with the sum of their rates."""
-        return (
-            self
-            if of == 1
-            else Arrivals(
-                self.rate_per_s / of, self.duration_s, self.seed + _SEED_STEP * (index + 1)
-            )
-        )
+        if of == 1:
+            return self
+        return Arrivals(self.rate_per_s / of, self.duration_s, self.seed + _SEED_STEP * (index + 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,12 +125,7 @@ class ArrivalTrace:
         return int(sum(self.counts) * self.times / self.of + 3 * len(self.counts) ** 0.5) + 1
 
     def offsets(self) -> Iterator[int]:
-        mine = enumerate(self._all())
-        return (
-            (at_ns for number, at_ns in mine if number % self.of == self.index)
-            if self.of > 1
-            else self._all()
-        )
+        return islice(self._all(), self.index, None, self.of)
 
     def share(self, index: int, of: int) -> ArrivalTrace:
         return replace(self, index=index, of=of)

@@ -145,28 +145,17 @@ def _outcomes(result: LoadResult) -> list[tuple[str, Any]]:
 
 def _speed(result: LoadResult) -> list[tuple[str, Any]]:
     cost = result.cpu_us_per_order.get("total")
-    capacity = result.capacity
-    lateness = (result.lateness_ms or {}).items()
-    return [
-        ("orders/s", f"{result.orders_per_s:,.1f}"),
-        ("measured", f"{result.window_s:,.2f} s of {result.wall_s:,.2f} s"),
-        *(
-            (f"latency {_percentile(name)}", f"{ms:,.1f} ms")
-            for name, ms in result.latency_ms.items()
-        ),
-        *((f"lateness {name}", f"{ms:,.1f} ms") for name, ms in lateness),
-        ("CPU per order", "none" if cost is None else f"{cost:,.1f} µs"),
-        *(
-            []
-            if capacity is None
-            else [
-                (
-                    "capacity",
-                    f"{capacity.rate_per_s:,.0f}/s with p99 within {capacity.p99_ms_max:g} ms",
-                )
-            ]
-        ),
-    ]
+    rows = {
+        "orders/s": f"{result.orders_per_s:,.1f}",
+        "measured": f"{result.window_s:,.2f} s of {result.wall_s:,.2f} s",
+        **{f"latency {_percentile(at)}": f"{ms:,.1f} ms" for at, ms in result.latency_ms.items()},
+        **{f"lateness {at}": f"{ms:,.1f} ms" for at, ms in (result.lateness_ms or {}).items()},
+        "CPU per order": "none" if cost is None else f"{cost:,.1f} µs",
+    }
+    if capacity := result.capacity:
+        bound = f"p99 within {capacity.p99_ms_max:g} ms"
+        rows["capacity"] = f"{capacity.rate_per_s:,.0f}/s with {bound}"
+    return list(rows.items())
 
 
 def _percentile(name: str) -> str:

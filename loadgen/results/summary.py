@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from rich.console import Group, RenderableType
 from rich.markup import escape
@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.loadgen.chaos.during_load import ChaosSummary
+from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
@@ -43,17 +44,6 @@ _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNO
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 
 
-class Audited(Protocol):
-    """The result of an audit."""
-
-    @property
-    def ok(self) -> bool:
-        """Return whether it found no violation."""
-
-    def to_json(self) -> dict[str, Any]:
-        """Return plain data."""
-
-
 @dataclass(slots=True)
 class Summary:
     """A finished run.
@@ -75,7 +65,7 @@ class Summary:
     placed: Mapping[str, int]
     tally: Tally
     usage: Usage
-    audit: Audited
+    audit: Checked
     check: CheckReport
     seed: int
     settings: Mapping[str, Any]

@@ -358,9 +358,6 @@ def _filled(rows: Iterator[Row]) -> list[Row]:
     return [row for row in islice(rows, HEAD_LINES) if not is_empty(row)]
 
 
-_MILLISECOND = timedelta(milliseconds=1)
-
-
 def read_sheets(data: bytes, wanted: str | None) -> list[tuple[str, Callable[[], Iterator[Row]]]]:
     """Return the names and rows of a workbook's sheets (xlsx, xlsb, xls, ods), or of one."""
     # Imported only for workbooks, since most tables are text

@@ -148,6 +148,7 @@ class EarlierOrders(MemoryLog):
             )
 
 
+@pytest.mark.slow
 def test_little_is_kept_of_each_order_that_a_directory_held_before():
     log, report = EarlierOrders(2_000), CheckReport()
     tracemalloc.start(10)

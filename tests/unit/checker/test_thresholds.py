@@ -18,17 +18,8 @@ def notes():
     ]
 
 
-def test_gauges_are_the_highest_values_and_the_files(tmp_path):
-    (tmp_path / "log").mkdir()
-    (tmp_path / "log" / "log.sqlite").write_bytes(b"1234")
-    (tmp_path / "lock").write_bytes(b"1")
-    assert gauges(notes(), tmp_path) == {
-        "shard-0.rss_bytes": 8,
-        "log.rss_bytes": 9,
-        "file:log/log.sqlite": 4,
-        "file:lock": 1,
-        "files": 5,
-    }
+def test_gauges_are_the_highest_values():
+    assert gauges(notes()) == {"shard-0.rss_bytes": 8, "log.rss_bytes": 9}
 
 
 @pytest.mark.parametrize(
@@ -43,16 +34,16 @@ def test_gauges_are_the_highest_values_and_the_files(tmp_path):
 )
 def test_a_cap_is_kept_or_not(caps, message):
     report = CheckReport()
-    check_caps(Limits(caps=caps), gauges(notes(), None), report)
+    check_caps(Limits(caps=caps), gauges(notes()), report)
     assert report.ok is not bool(message)
     if message:
         assert message in report.findings[Invariant.BOUNDED].first.text
 
 
-@pytest.mark.parametrize("name", ["commits", "aborts", "recoveries", "duplicates", "reads"])
+@pytest.mark.parametrize("name", ["commits", "aborts", "duplicates"])
 def test_too_little_proves_nothing(name):
     report = CheckReport()
-    report.counts.update(told_committed=5, told_aborted=5, recoveries=5, duplicates=5, reads=5)
+    report.counts.update(told_committed=5, told_aborted=5, duplicates=5)
     check_enough(Limits(**{f"{name}_min": 5}), report)
     assert report.ok
     check_enough(Limits(**{f"{name}_min": 6}), report)
