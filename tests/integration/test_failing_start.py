@@ -17,7 +17,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
     [
         ("raises", r"main thread.*fails_in_actors.py, line \d+, in __init__: signal.signal"),
         ("exits", r"SystemExit: no licence .*fails_in_actors.py, line \d+"),
-        ("dies", "the process that imports it ends"),
+        ("dies", "the importing process exits"),
     ],
 )
 def test_the_error_has_the_line_of_the_app(

@@ -13,8 +13,9 @@ import pytest
 
 from raytx import connect
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.deploy import attachment, supervisor
+from raytx.orchestrator.deploy import attachment
 from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.orchestrator.deploy.supervisor import __main__ as supervisor
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, identify
 from unit.deploy.small_deployment import SmallDeployment, in_a_process

@@ -122,5 +122,5 @@ def test_a_file_that_was_replaced_is_refused(
     other = tmp_path / "other"
     other.write_bytes(b"")
     monkeypatch.setattr(snapshots, "_align", lambda _: other.replace(chain.paths[1]))
-    with pytest.raises(DefiniteError, match="taken its place"):
+    with pytest.raises(DefiniteError, match="was just replaced"):
         take_snapshots(chain.paths)
