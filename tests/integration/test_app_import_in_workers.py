@@ -13,6 +13,7 @@ from raytx import DefiniteError, connect
 APP = "integration.main_thread_app:app"
 
 
+@pytest.mark.slow
 def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
     expected = {"greet": {"text": "hello world True"}}
     before = signal.getsignal(signal.SIGUSR2)

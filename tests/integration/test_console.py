@@ -114,6 +114,7 @@ def resolve_the_other(page, letters):
     ]
 
 
+@pytest.mark.slow
 def test_list_filter_open_retry_and_resolve(head, tmp_path):
     data = tmp_path / "data"
     with ExitStack() as deployment:

@@ -95,6 +95,7 @@ def test_pages_update_themselves_without_disturbing_the_reader(site, address, br
             page.clock.fast_forward(5_000)
 
 
+@pytest.mark.slow
 def test_a_link_from_another_site_keeps_the_session(site, address, browser):
     with opened_page(browser, address) as page:
         page.goto("/login?next=/acts")
@@ -108,6 +109,7 @@ def test_a_link_from_another_site_keeps_the_session(site, address, browser):
         assert page.locator(".user a").inner_text() == "ann"
 
 
+@pytest.mark.slow
 def test_it_works_without_its_script(site, address, browser):
     site.link.attach()
     site.link.answers["resolve"] = {
@@ -130,6 +132,7 @@ def test_it_works_without_its_script(site, address, browser):
         assert site.link.requested[0][1]["reason"] == "by hand"
 
 
+@pytest.mark.slow
 def test_times_are_shown_in_the_browsers_zone(site, address, browser):
     with opened_page(browser, address, timezone_id="Africa/Nairobi") as page:
         page.goto(f"/transactions/{transaction_id(0)}")
@@ -141,6 +144,7 @@ def test_times_are_shown_in_the_browsers_zone(site, address, browser):
         assert len(loaded) == 1
 
 
+@pytest.mark.slow
 def test_long_texts_and_dates_fit_a_phone(site, address, browser):
     attach(site)
     with opened_page(browser, address) as page:

@@ -42,6 +42,7 @@ def draining_ms(shop: Shop) -> list[int]:
     ]
 
 
+@pytest.mark.slow
 def test_what_is_open_ends_and_what_is_new_is_refused(shop: Shop) -> None:
     handles = [shop.client.submit("place_order", order(), key=f"open-{n}") for n in range(4)]
     await_open(shop, len(handles))
@@ -69,6 +70,7 @@ def test_what_is_open_ends_and_what_is_new_is_refused(shop: Shop) -> None:
     assert shop.client.submit("place_order", order(), key="new-0").outcome(30).committed
 
 
+@pytest.mark.slow
 def test_the_time_is_over_before_all_has_ended(shop: Shop) -> None:
     # Nothing is open any more
     shop.audit()

@@ -20,6 +20,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
         ("dies", "the importing process exits"),
     ],
 )
+@pytest.mark.slow
 def test_the_error_has_the_line_of_the_app(
     head: None, tmp_path: Path, app: str, named: str
 ) -> None:

@@ -63,6 +63,7 @@ def record(folder):
             raytx("down")
 
 
+@pytest.mark.slow
 def test_the_dashboard_asks_no_metadata_address_and_needs_nothing_in_the_home(record, folder):
     configuration, *asked = (folder / "calls").read_text().splitlines()
     assert asked == []
@@ -71,6 +72,7 @@ def test_the_dashboard_asks_no_metadata_address_and_needs_nothing_in_the_home(re
     assert psutil.Process(record.servers["raylet"]).environ()["HOME"] == os.environ["HOME"]
 
 
+@pytest.mark.slow
 def test_all_processes_listen_on_loopback_only(record):
     supervisor = psutil.Process(record.owner.pid)
     pids = {one.pid for one in (supervisor, *supervisor.children(recursive=True))}
@@ -85,6 +87,7 @@ def test_all_processes_listen_on_loopback_only(record):
     assert {int(one.rpartition(":")[2]) for one in known} < {one.port for one in listeners}
 
 
+@pytest.mark.slow
 def test_a_program_that_knows_nothing_of_raytx_reaches_the_head_at_its_address(record):
     assert is_loopback(record.address.rpartition(":")[0])
     program = "import ray, sys; ray.init(sys.argv[1]); print(ray.util.get_node_ip_address())"

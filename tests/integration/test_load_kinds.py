@@ -102,6 +102,7 @@ def test_a_saga_of_ones_own_arrives_as_a_file_says_and_the_next_run_goes_on_with
         assert set(found.aborted_by_code) <= {"OUT_OF_STOCK", "INSUFFICIENT_FUNDS", "UNDELIVERABLE"}
 
 
+@pytest.mark.slow
 def test_a_driver_process_that_fails_ends_the_run_with_its_error(tmp_path):
     plan = LoadPlan(
         data=tmp_path / "nobody", app="actors.bank:app", workload="bank", orders=4, processes=2

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from integration.shop import Shop, order
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.supervisor.ray_head import _Connection
@@ -47,6 +49,7 @@ def test_every_actor_tells_its_figures(shop: Shop) -> None:
     assert total(payment, "held") == total(payment, "in_doubt") == 0
 
 
+@pytest.mark.slow
 def test_prometheus_is_told_of_which_deployment_they_are(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
     end_s, told = time.monotonic() + 60, set()

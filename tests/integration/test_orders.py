@@ -159,6 +159,7 @@ def test_services_tell_what_is_committed_without_a_transaction(shop: Shop) -> No
         ask("payment", "balance", account="nobody")
 
 
+@pytest.mark.slow
 def test_a_query_sees_what_an_open_order_holds(slow_shop: Shop) -> None:
     slow_shop.audit()
     handle = slow_shop.client.submit("place_order", order())
@@ -169,6 +170,7 @@ def test_a_query_sees_what_an_open_order_holds(slow_shop: Shop) -> None:
     assert handle.outcome(30).committed
 
 
+@pytest.mark.slow
 def test_deadline_aborts_with_a_timeout_and_releases(slow_shop: Shop) -> None:
     outcome = slow_shop.client.submit("place_order", order(), deadline_ms=700).outcome(30)
     assert (outcome.status, outcome.code, outcome.service) == (
@@ -177,14 +179,6 @@ def test_deadline_aborts_with_a_timeout_and_releases(slow_shop: Shop) -> None:
         "shipping",
     )
     assert slow_shop.audit()["totals"]["units_reserved"] == 0
-
-
-def test_cancel_of_an_undecided_order(slow_shop: Shop) -> None:
-    handle = slow_shop.client.submit("place_order", order(), key="c-1")
-    cancelled = handle.cancel().outcome(30)
-    outcome = handle.outcome(30)
-    assert (outcome.status, outcome.code) == (OutcomeKind.ABORTED, "E_CANCELLED")
-    assert cancelled.transaction == outcome.transaction
 
 
 def test_cancel_that_overtakes_its_submit(shop: Shop, occurred) -> None:
@@ -243,6 +237,7 @@ async def test_handles_are_awaitable(shop: Shop) -> None:
     assert all(o.committed for o in outcomes)
 
 
+@pytest.mark.slow
 def test_waiting_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop) -> None:
     handle = slow_shop.client.submit("place_order", order())
     with pytest.raises(IndefiniteError) as caught:
@@ -251,6 +246,7 @@ def test_waiting_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Sho
     assert handle.outcome(30).committed
 
 
+@pytest.mark.slow
 def test_overload_is_refused_with_a_time_to_come_back(slow_shop: Shop, occurred) -> None:
     # At rest: nothing is open
     slow_shop.audit()

@@ -13,6 +13,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from unit.deploy.small_deployment import SmallDeployment
 
 APP = """
@@ -171,6 +173,7 @@ def report_of(program: subprocess.Popen[str]) -> dict[str, Any]:
     return json.loads(program.stdout.readline())
 
 
+@pytest.mark.slow
 def test_two_programs_share_a_start_and_orders_are_placed_wherever_one_uses_ray(
     tmp_path: Path,
 ) -> None:

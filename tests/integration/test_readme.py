@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from integration.shop import running
 from manual import OUTPUTS, write_examples
 
@@ -65,12 +67,14 @@ def test_the_manual_shows_the_output_of_its_scripts() -> None:
     assert all(OUTPUTS.values())
 
 
+@pytest.mark.slow
 def test_the_example_of_the_readme_prints_the_same_twice(tmp_path: Path) -> None:
     write_examples(tmp_path)
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
 
 
+@pytest.mark.slow
 def test_the_tutorial_and_the_clients_of_its_app(tmp_path: Path) -> None:
     write_examples(tmp_path)
     booked = "{'booked': True, 'code': ''}"

@@ -99,6 +99,7 @@ def test_orders_by_the_command(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> N
     assert first.json() in [event["data"] for event in got]
 
 
+@pytest.mark.slow
 def test_orders_by_ray_serve(shop: Shop) -> None:
     serve = pytest.importorskip("ray.serve", reason="needs pip install 'ray[serve]'")
     with create_server(("127.0.0.1", 0)) as free:

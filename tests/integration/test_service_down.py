@@ -43,6 +43,7 @@ def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
             time.sleep(refused.retry_after_ms / 1_000)
 
 
+@pytest.mark.slow
 def test_a_service_that_is_stopped_and_goes_on(shop_of: Callable[..., Shop]) -> None:
     shop = shop_of(SETTINGS)
     assert shop.client.submit("place_order", order()).outcome(WAIT_S).committed

@@ -30,6 +30,7 @@ without_settings = make_app(
 )
 
 
+@pytest.mark.slow
 def test_the_providers_books_are_ours(shop_of, payment_port: socket.socket) -> None:
     provider = PaymentProvider(every(10, "lost"))
     with serving(provider, payment_port.dup()):

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from integration.shop import SETTLE_S, running
 from raytx import FaultSettings, Settings, SqlService
 from raytx.orchestrator.admin.audit import audit
@@ -32,6 +34,7 @@ def python(*arguments: str) -> str:
     return ended.stdout
 
 
+@pytest.mark.slow
 def test_the_example_with_a_kill_under_load(head, postgres_url, tmp_path, monkeypatch):
     (tmp_path / "sell.py").write_text(FILES["sell.py"])
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))

@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from integration.shop import running
 from raytx.orchestrator import Settings
 
 STUCK_MS = 2_000
 
 
+@pytest.mark.slow
 def test_a_stuck_service_and_a_stuck_shard_are_started_again(
     head: None, tmp_path: Path, occurred
 ) -> None:

@@ -41,6 +41,7 @@ def held(found: Sequence[Span]) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_one_tree_across_a_shards_death(shop_of: Callable[..., Shop]) -> None:
     slow = {"shipping": FaultSettings(latency_ms=SLOW_MS)}
     shop = shop_of(Settings(tracing="integration.traced_to_files:provider", faults=slow))

@@ -11,6 +11,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from integration import versions_app
 from integration.shop import running
 from raytx.orchestrator.admin.audit import audit
@@ -36,6 +38,7 @@ def wait_until(is_so: Callable[[], Any]) -> Any:
     return so
 
 
+@pytest.mark.slow
 def test_two_versions_in_flight_end_by_their_own_definitions(
     head: None, tmp_path: Path, occurred: Any
 ) -> None:

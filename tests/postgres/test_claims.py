@@ -68,6 +68,7 @@ def cut_turns(stores, proxy, kind, cuts):
     assert kind.stored(stores) == done
 
 
+@pytest.mark.slow
 def test_connections_are_cut_at_random_bytes(stores, proxy, kind):
     # A claim updates its row only where it finds the turn committed
     stores.rows("CREATE TABLE repeats (number bigint)")

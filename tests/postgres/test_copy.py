@@ -29,6 +29,7 @@ def copy(source, target, *more):
 
 
 @pytest.mark.parametrize("name", ["shop_finished", "shop_killed", "bank", "library", "hotel"])
+@pytest.mark.slow
 def test_data_of_earlier_releases_reads_the_same_there_and_back(name, tmp_path, postgres_url):
     for source, target in [
         (unpack(name, tmp_path), postgres_url),
@@ -105,6 +106,7 @@ def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
     assert audit(postgres_url, app).committed == 6
 
 
+@pytest.mark.slow
 def test_code_travels_with_the_data_and_the_names_of_actors_do_not(tmp_path, postgres_url):
     source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
     with closing(CodeCopier(source.path, "release.lending:app", import_path())) as copier:

@@ -106,6 +106,7 @@ def test_owners_wait_for_a_restart_which_loses_nothing(pair, beside):
     assert stores.losses() == []
 
 
+@pytest.mark.slow
 def test_a_synchronous_standby_has_every_confirmed_turn(pair, beside):
     primary, standby, stores = pair
     standby.follow(primary, synchronous=True)
@@ -238,6 +239,7 @@ def test_a_table_may_be_rewritten(stores):
     stores.open(Service).turn()
 
 
+@pytest.mark.slow
 def test_owners_wait_for_room(pristine, beside):
     with (
         mount(pristine.directory / "disk", 100) as disk,

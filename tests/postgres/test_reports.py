@@ -38,6 +38,7 @@ def problems(findings):
     return {one.check: one.health for one in findings if one.health != "ok"}
 
 
+@pytest.mark.slow
 def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_installed):
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
         url = url_of_all(primary, standby)

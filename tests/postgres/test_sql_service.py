@@ -317,6 +317,7 @@ def test_a_handler_sees_the_roles_session_and_leaves_nothing_of_its_own(database
 
 
 @pytest.mark.parametrize("catches", [False, True])
+@pytest.mark.slow
 def test_hundreds_of_steps_on_a_locked_row_wait_once(database, catches):
     owner, waits = database.open(), []
 
@@ -396,6 +397,7 @@ def test_a_successor_ends_the_transaction_of_a_frozen_predecessor(database, owne
     assert (statuses, database.effects()) == ([YES, YES], [1, 2])
 
 
+@pytest.mark.slow
 def test_a_server_that_crashes_in_a_handler_keeps_tables_and_ledger_alike(postgres_installed):
     with PostgresServer(fsync="off") as server, Database(server.url) as database:
         owner = database.open()
@@ -407,6 +409,7 @@ def test_a_server_that_crashes_in_a_handler_keeps_tables_and_ledger_alike(postgr
         assert database.audit() == ServiceAudit({"steps": 1}, [])
 
 
+@pytest.mark.slow
 def test_connections_are_cut_at_any_byte(database, postgres):
     # `ends` counts by direction, whether it was aimed at COMMIT, and whether handlers ran again
     done, ends = [], Counter()

@@ -129,12 +129,14 @@ def test_the_manuals_example_passes_all_parts(warehouse) -> None:
         (first_in(QUERY, "db.execute('DELETE FROM stock')"), Rule.QUERIES, "read-only"),
     ],
 )
+@pytest.mark.slow
 def test_the_contract_check_finds_a_wrong_service(warehouse, edit, rule, text) -> None:
     warehouse.edit(edit, sql="CREATE TABLE notes (note text);")
     report = warehouse.check()
     assert any(text in str(found) for found in report.findings if found.rule is rule), report
 
 
+@pytest.mark.slow
 def test_generated_values_and_the_scale_of_numbers_may_differ(warehouse) -> None:
     warehouse.edit(
         before_prepare(
@@ -159,6 +161,7 @@ def test_generated_values_and_the_scale_of_numbers_may_differ(warehouse) -> None
     assert report.checks[Rule.OWN_SHARE]
 
 
+@pytest.mark.slow
 def test_tables_and_columns_can_be_ignored(warehouse) -> None:
     warehouse.edit(
         before_prepare("db.execute('UPDATE stock SET seen = now(); INSERT INTO notes VALUES (1)')"),
@@ -177,6 +180,7 @@ def test_sweep_and_schedules_run_the_audit_on_the_tables(warehouse, part) -> Non
     assert f"--schema {warehouse.schema}" in result.stdout
 
 
+@pytest.mark.slow
 def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(warehouse) -> None:
     # The vote has a value from a sequence, which a rollback does not reset
     warehouse.edit(
