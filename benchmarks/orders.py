@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from benchmarks.run_plan import Plan
+from benchmarks.run_plan import Measured, Plan
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver, Port
 from raytx.loadgen.clients.measurements import Tally
@@ -17,6 +17,8 @@ SEED_CONCURRENCY = 8
 WEEK_MS = 7 * 24 * 3_600_000
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 LATENESS = {"p99": 99.0, "max": 100.0}
+
+Progress = Callable[[Tally, int], None]
 
 
 def workload_of(plan: Plan) -> Workload:
@@ -33,40 +35,22 @@ def arriving(plan: Plan) -> int:
 
 
 class OrderRange:
-    """A range of a workload's orders, in sequence; a driver's `Feed`.
-
-    Args:
-        workload: all orders.
-        first: number of the first one.
-        count: number of orders.
-    """
+    """A range of a workload's orders, in sequence; a driver's `Feed`."""
 
     def __init__(self, workload: Workload, first: int, count: int) -> None:
         self._workload, self._next, self._end = workload, first, first + count
 
     def take(self) -> Work | None:
-        """Return the next order."""
         if self._next == self._end:
             return None
         self._next += 1
         return self._workload.work(self._next - 1)
 
     def again(self, number: int) -> Work:
-        """Return the same order once more."""
         return self._workload.work(number)
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
         """Do nothing: the tally counts the outcomes."""
-
-
-def load_seed_data(port: Port, workload: Workload) -> None:
-    """Load the stock and credit that the run needs.
-
-    Raises:
-        DefiniteError: they could not be loaded; no order was placed.
-    """
-    feed = SeedDataFeed(workload.run, workload.seed_inputs())
-    Driver(port, feed, concurrency=SEED_CONCURRENCY, patience_s=PATIENCE_S).run()
 
 
 def place(
@@ -76,7 +60,7 @@ def place(
     count: int,
     concurrency: int,
     *,
-    progress: Callable[[Tally, int], None] | None = None,
+    progress: Progress | None = None,
 ) -> Tally:
     """Place some of the orders in a closed loop."""
     feed = OrderRange(workload, first, count)
@@ -86,11 +70,7 @@ def place(
 
 
 def measure(
-    port: Port,
-    workload: Workload,
-    plan: Plan,
-    *,
-    progress: Callable[[Tally, int], None] | None = None,
+    port: Port, workload: Workload, plan: Plan, *, progress: Progress | None = None
 ) -> Tally:
     """Place the measured orders, in a closed or open loop as the plan says."""
     if not plan.rate_per_s:
@@ -100,7 +80,6 @@ def measure(
 
 
 def latency_ms(tally: Tally) -> dict[str, float]:
-    """Return percentiles and mean in ms."""
     values = {
         name: tally.latencies.get_value_at_percentile(at) / 1_000
         for name, at in PERCENTILES.items()
@@ -130,3 +109,24 @@ def lateness_ms(tally: Tally) -> dict[str, float]:
 
 def _arrivals(plan: Plan) -> Arrivals:
     return Arrivals(plan.rate_per_s, plan.orders / plan.rate_per_s, plan.seed)
+
+
+def warm_up(port: Port, workload: Workload, plan: Plan) -> int:
+    """Load the seed data, place the warm-up orders, and return how many of them committed."""
+    feed = SeedDataFeed(workload.run, workload.seed_inputs())
+    Driver(port, feed, concurrency=SEED_CONCURRENCY, patience_s=PATIENCE_S).run()
+    if not plan.warm_up:
+        return 0
+    return counts_of(place(port, workload, 0, plan.warm_up, plan.concurrency))[1]
+
+
+def summarize(tally: Tally, cpu_us_per_order: dict[str, float]) -> Measured:
+    count, committed = counts_of(tally)
+    return Measured(
+        ok=True,
+        orders=count,
+        committed=committed,
+        wall_s=tally.wall_s,
+        latency_ms=latency_ms(tally),
+        cpu_us_per_order=cpu_us_per_order,
+    )

@@ -6,6 +6,7 @@ and the ratio is that of each round's neighbouring runs, from which the drift di
 
 from __future__ import annotations
 
+import importlib
 import signal
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from benchmarks.run_plan import Measured, Plan
+from benchmarks.run_plan import ON_DBOS, Measured, Plan, System
 
 # Limit of one run
 TIMEOUT_S = 4 * 3_600.0
@@ -26,6 +27,11 @@ _TAIL_LINES = 12
 
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
+_RUNNERS = {
+    System.RAYTX: "benchmarks.systems.raytx",
+    System.PLAIN_RAY: "benchmarks.systems.plain_ray",
+    System.FLOOR: "benchmarks.systems.floor",
+} | dict.fromkeys(ON_DBOS, "benchmarks.systems.dbos_workflow")
 
 
 class FailedRunError(Exception):
@@ -46,14 +52,7 @@ def alternate(
     execute: Execute,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Rounds:
-    """Run every side once per round, in an order that is reversed from one round to the next.
-
-    Args:
-        sides: plans by name.
-        rounds: number of rounds.
-        execute: runs one plan.
-        progress: called with a line about every run.
-    """
+    """Run every side once per round, in an order that is reversed from one round to the next."""
     found: Rounds = {name: [] for name in sides}
     for number in range(rounds):
         names = list(sides)[:: 1 if number % 2 == 0 else -1]
@@ -76,17 +75,7 @@ def median_of(runs: Sequence[Measured], name: str) -> float | None:
 
 
 def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
-    """Return a value of one side divided by the base's, from neighbouring runs.
-
-    Args:
-        rounds: the results.
-        side: the numerator.
-        base: the denominator.
-        name: name of the value, see `Measured.value`.
-
-    Returns:
-        None if one of them did not measure it, or measured 0.
-    """
+    """Divide a side's value by the base's in each round; None if it is missing or the base is 0."""
     try:
         pairs = [
             (a.value(name), b.value(name)) for a, b in zip(rounds[side], rounds[base], strict=True)
@@ -100,23 +89,18 @@ def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
 
 
 def all_ok(rounds: Rounds) -> bool:
-    """Return whether every run is valid."""
     return all(run.ok for runs in rounds.values() for run in runs)
 
 
 def execute(plan: Plan) -> Measured:
-    """Run a plan in a process of its own.
-
-    Raises:
-        FailedRunError: it ended without a result.
-    """
+    """Run a plan in a new process, which inherits no memory, threads or Ray connection."""
     with tempfile.TemporaryDirectory(prefix="raytx-run-") as directory:
         asked, result, output = (
             Path(directory) / name for name in ("plan.json", "result.json", "output")
         )
         asked.write_bytes(msgspec.json.encode(plan))
         with output.open("w") as file:
-            code = _run([sys.executable, "-m", "benchmarks.run", str(asked), str(result)], file)
+            code = _run([sys.executable, "-m", __spec__.name, str(asked), str(result)], file)
         if code or not result.exists():
             tail = "\n".join(output.read_text(errors="replace").splitlines()[-_TAIL_LINES:])
             raise FailedRunError(f"{plan.system} ended with exit code {code}:\n{tail}")
@@ -138,3 +122,19 @@ def _run(command: list[str], output: TextIO) -> int:
         process.send_signal(signal.SIGINT)
         process.wait(CLEAN_UP_S)
         raise
+
+
+def run(plan: Plan) -> Measured:
+    module = _RUNNERS[plan.system]
+    # Imported here, since each system needs others: Ray would slow the floor down
+    measured: Measured = importlib.import_module(module).run(plan)
+    return measured
+
+
+def main() -> None:
+    plan = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Plan)
+    Path(sys.argv[2]).write_bytes(msgspec.json.encode(run(plan)))
+
+
+if __name__ == "__main__":
+    main()

@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,8 +20,7 @@ from raytx.loadgen.clients.closed_loop import Driver, Milestone, Port
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
-from raytx.loadgen.load_plan import LoadPlan
-from raytx.loadgen.prepare import Prepared, prepare
+from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
@@ -71,29 +70,18 @@ def place(
     plan, source = prepared.plan, prepared.workload
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
+    loop: Callable[..., Driver | OpenLoop]
     if plan.arrivals is None:
-        driver: Driver | OpenLoop = Driver(
-            client,
-            feed,
-            concurrency=plan.concurrency,
-            patience_s=plan.patience_s,
-            times=times,
-            orders_are=source.orders_are,
-            milestones=milestones,
-            watch=watch,
-            progress=progress,
-        )
+        loop = partial(Driver, client, feed, concurrency=plan.concurrency, milestones=milestones)
     else:
-        driver = OpenLoop(
-            client,
-            feed,
-            [plan.arrivals],
-            patience_s=plan.patience_s,
-            times=times,
-            orders_are=source.orders_are,
-            watch=watch,
-            progress=progress,
-        )
+        loop = partial(OpenLoop, client, feed, [plan.arrivals])
+    driver = loop(
+        patience_s=plan.patience_s,
+        times=times,
+        orders_are=source.orders_are,
+        watch=watch,
+        progress=progress,
+    )
     tally = driver.run()
     orders = tally.orders.outcomes.total()
     return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)

@@ -17,8 +17,8 @@ from typing import Any
 
 from dbos import DBOS, DBOSConfig, SetWorkflowID
 
-from benchmarks import orders, validity
-from benchmarks.process_stats import ProcessMeter
+from benchmarks import inspection, orders
+from benchmarks.inspection import ProcessMeter
 from benchmarks.run_plan import ON_POSTGRES, Measured, Plan, System
 from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock, ThreadedPort
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
@@ -30,7 +30,6 @@ POOL = 20
 
 
 def run(plan: Plan) -> Measured:
-    """Run a plan on a new database."""
     with _database(plan) as (url, server):
         config: DBOSConfig = {
             "name": "raytx-bench",
@@ -65,21 +64,17 @@ class Shop:
         return ""
 
     def take(self, order: dict[str, Any]) -> bool:
-        """Run the first step."""
         with self._lock:
             return self.stock.take(order["order_id"], order["lines"])
 
     def charge(self, order: dict[str, Any]) -> bool:
-        """Run the second step."""
         with self._lock:
             return self.money.charge(order["order_id"], order["customer"], order["amount_minor"])
 
     def ship(self, order: dict[str, Any]) -> str:
-        """Run the third step."""
         return self.parcels.create(order["order_id"], order["address"]["country"])
 
     def tell(self, order: dict[str, Any], tracking: str) -> None:
-        """Run the last step."""
         self.outbox.send(order["order_id"], order["email"], tracking)
 
     def undo(self, order: dict[str, Any]) -> None:
@@ -89,7 +84,6 @@ class Shop:
             self.money.refund(order["order_id"])
 
     def adds_up(self, orders: int) -> bool:
-        """Return whether the balances of all services are right."""
         return all(
             service.adds_up(orders)
             for service in (self.stock, self.money, self.parcels, self.outbox)
@@ -97,7 +91,6 @@ class Shop:
 
 
 def _in_threads(shop: Shop) -> Callable[[dict[str, Any]], str]:
-    """Return the workflow as plain functions."""
     take, charge = _step(shop.take), _step(shop.charge)
     ship, tell, undo = _step(shop.ship), _step(shop.tell), _step(shop.undo)
 
@@ -119,7 +112,6 @@ def _in_threads(shop: Shop) -> Callable[[dict[str, Any]], str]:
 
 
 def _on_a_loop(shop: Shop) -> Callable[[dict[str, Any]], Awaitable[str]]:
-    """Return the workflow as coroutines."""
     take, charge = _async_step(shop.take), _async_step(shop.charge)
     ship, tell, undo = _async_step(shop.ship), _async_step(shop.tell), _async_step(shop.undo)
 
@@ -150,8 +142,6 @@ def _step(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a step that is a coroutine."""
-
     async def step(*arguments: Any) -> Any:
         return work(*arguments)
 
@@ -159,7 +149,6 @@ def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _port(plan: Plan, shop: Shop) -> ThreadedPort | AsyncPort:
-    """Return the driver's port: to threads, or to one event loop."""
     if plan.system in (System.DBOS_SQLITE_THREADS, System.DBOS_POSTGRES_THREADS):
         workflow = _in_threads(shop)
 
@@ -188,30 +177,17 @@ def _measure(
 ) -> Measured:
     workload = orders.workload_of(plan)
     with port:
-        orders.load_seed_data(port, workload)
-        committed = 0
-        if plan.warm_up:
-            committed += orders.counts_of(
-                orders.place(port, workload, 0, plan.warm_up, plan.concurrency)
-            )[1]
+        warm = orders.warm_up(port, workload, plan)
         before = server.cpu_s() if server else 0.0
         meter = ProcessMeter({})
         tally = orders.measure(port, workload, plan)
-        count, measured_commits = orders.counts_of(tally)
+        count, committed = orders.counts_of(tally)
         cost = meter.cost(count)
         if server:
             cost["postgres"] = (server.cpu_s() - before) * 1e6 / max(count, 1)
-    committed += measured_commits
-    measured = Measured(
-        ok=True,
-        orders=count,
-        committed=measured_commits,
-        wall_s=tally.wall_s,
-        latency_ms=orders.latency_ms(tally),
-        cpu_us_per_order=cost,
-    )
-    validity.check_balances(measured, adds_up=shop.adds_up(committed))
-    validity.check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    measured = orders.summarize(tally, cost)
+    inspection.check_balances(measured, adds_up=shop.adds_up(warm + committed))
+    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured
 
 

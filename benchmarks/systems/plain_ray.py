@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 import ray
 
-from benchmarks import orders, validity
-from benchmarks.process_stats import RAY, ProcessMeter, daemons
+from benchmarks import inspection, orders
+from benchmarks.inspection import RAY, ProcessMeter, daemons
 from benchmarks.run_plan import Measured, Plan
 from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
@@ -33,7 +33,6 @@ _ENVIRONMENT = {"RAY_worker_niceness": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 
 def run(plan: Plan) -> Measured:
-    """Run a plan on a new Ray."""
     os.environ.update(_ENVIRONMENT)
     ray.init(address="local", include_dashboard=False, log_to_driver=False, num_cpus=os.cpu_count())
     try:
@@ -43,18 +42,13 @@ def run(plan: Plan) -> Measured:
 
 
 class Saga:
-    """The orders and the seed data over the four actors.
-
-    Args:
-        actors: handles by service.
-    """
+    """The orders and the seed data over the four actors."""
 
     def __init__(self, actors: Mapping[str, Any]) -> None:
         self._stock, self._money = actors["inventory"], actors["payment"]
         self._parcels, self._outbox = actors["shipping"], actors["notification"]
 
     async def load_seed_data(self, _: str, data: dict[str, Any]) -> str:
-        """Load stock and credit."""
         await self._stock.receive.remote(data["stock"])
         await self._money.deposit.remote(data["accounts"])
         return ""
@@ -91,31 +85,17 @@ def _measure(plan: Plan) -> Measured:
     saga = Saga(actors)
     workload = orders.workload_of(plan)
     with AsyncPort({OPEN_BOOKS: saga.load_seed_data, PLACE_ORDER: saga.place_order}) as port:
-        orders.load_seed_data(port, workload)
-        committed = 0
-        if plan.warm_up:
-            committed += orders.counts_of(
-                orders.place(port, workload, 0, plan.warm_up, plan.concurrency)
-            )[1]
+        warm = orders.warm_up(port, workload, plan)
         meter = ProcessMeter(_pids(actors) | {RAY: daemons(_servers())})
         tally = orders.measure(port, workload, plan)
-        count, measured_commits = orders.counts_of(tally)
+        count, committed = orders.counts_of(tally)
         cost = meter.cost(count)
-        ray_cost = cost.pop(RAY)
-    adds_up = ray.get(
-        [actor.adds_up.remote(committed + measured_commits) for actor in actors.values()]
-    )
-    measured = Measured(
-        ok=True,
-        orders=count,
-        committed=measured_commits,
-        wall_s=tally.wall_s,
-        latency_ms=orders.latency_ms(tally),
-        cpu_us_per_order=cost,
-        figures={"ray_cpu_us_per_order": ray_cost},
-    )
-    validity.check_balances(measured, adds_up=all(adds_up))
-    validity.check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    adds_up = ray.get([actor.adds_up.remote(warm + committed) for actor in actors.values()])
+    ray_cost = cost.pop(RAY)
+    measured = orders.summarize(tally, cost)
+    measured.figures["ray_cpu_us_per_order"] = ray_cost
+    inspection.check_balances(measured, adds_up=all(adds_up))
+    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured
 
 
@@ -129,7 +109,6 @@ def _servers() -> list[int]:
 
 
 def _pids(actors: Mapping[str, Any]) -> dict[str, list[int]]:
-    """Return the actors' pids by name."""
     asked = {name: actor.__ray_call__.remote(_pid) for name, actor in actors.items()}
     return {name: [ray.get(pid)] for name, pid in asked.items()}
 

@@ -1,4 +1,4 @@
-"""`raytx list`, `show`, `watch` and `audit`: read transactions, with the deployment up or down."""
+"""`raytx list`, `watch` and `audit`: read transactions, with the deployment up or down."""
 
 from __future__ import annotations
 
@@ -11,30 +11,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
-from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.timeline import TimelineEvent, format_duration, log_events
+from raytx.orchestrator.admin.number_text import format_duration
+from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
     AppPath,
-    CodeFilter,
     Data,
+    Filters,
     Json,
-    KeyFilter,
-    OlderFilter,
-    ParkedFilter,
-    SagaFilter,
-    ServiceFilter,
-    SinceFilter,
-    StateFilter,
-    TransactionId,
-    UntilFilter,
-    build_query,
     existing,
     import_app,
+    with_filters,
 )
 from raytx.orchestrator.cli.output import (
     EXIT_BAD,
@@ -67,18 +58,11 @@ ID_CHARS = 14
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 
 
+@with_filters
 def list_transactions(
     *,
     data: Data = DATA_DEFAULT,
-    state: StateFilter = None,
-    saga: SagaFilter = None,
-    code: CodeFilter = None,
-    service: ServiceFilter = None,
-    parked: ParkedFilter = None,
-    key: KeyFilter = None,
-    since: SinceFilter = None,
-    until: UntilFilter = None,
-    older_than: OlderFilter = None,
+    filters: Filters,
     after: Annotated[
         str | None,
         typer.Option(metavar="ID", help="Continue after this transaction: the next page."),
@@ -91,18 +75,7 @@ def list_transactions(
     Example: raytx list --state aborted --service payment --since 15m
     """
     with report_errors(as_json=as_json):
-        query = build_query(
-            state=state,
-            saga=saga,
-            code=code,
-            service=service,
-            parked=parked,
-            key=key,
-            since=since,
-            until=until,
-            older_than=older_than,
-            limit=limit,
-        )
+        query = filters.query(limit=limit)
         place = existing(data)
         with closing(LogReader(place.read_log())) as log:
             query = correct_names(query, log, lambda: deployed_names(place))
@@ -180,32 +153,7 @@ def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
     ]
 
 
-def show(
-    context: typer.Context,
-    transaction: TransactionId,
-    *,
-    data: Data = DATA_DEFAULT,
-    app: AppPath = None,
-    as_json: Json = False,
-) -> None:
-    """Show the timeline of one transaction, and the traceback if a service's code raised.
-
-    It works with the deployment up or down.
-
-    Example: raytx show 01a20528b877ed0000000100000003e2
-    """
-    with report_errors(as_json=as_json):
-        from raytx.orchestrator.admin.timeline import timeline  # noqa: PLC0415
-        from raytx.orchestrator.admin.tracebacks import tracebacks_of  # noqa: PLC0415
-
-        place = existing(data)
-        found = timeline(place.path, import_app(place, app, str(context.obj)), transaction)
-        failed = tracebacks_of(found, place.path / "logs")
-        plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
-        texts = [Text(f"\nstep {one.step}, attempt {one.attempt}:\n{one.text}") for one in failed]
-        print_result(plain, Group(found.render(), *texts), as_json=as_json)
-
-
+@with_filters
 def watch(
     transaction: Annotated[
         str | None,
@@ -213,15 +161,7 @@ def watch(
     ] = None,
     *,
     data: Data = DATA_DEFAULT,
-    state: StateFilter = None,
-    saga: SagaFilter = None,
-    code: CodeFilter = None,
-    service: ServiceFilter = None,
-    parked: ParkedFilter = None,
-    key: KeyFilter = None,
-    since: SinceFilter = None,
-    until: UntilFilter = None,
-    older_than: OlderFilter = None,
+    filters: Filters,
     limit_s: Annotated[
         float | None,
         typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop after so many seconds."),
@@ -237,17 +177,7 @@ def watch(
     Example: raytx watch --saga place_order --state aborted
     """
     with report_errors(as_json=as_json):
-        query = build_query(
-            state=state,
-            saga=saga,
-            code=code,
-            service=service,
-            parked=parked,
-            key=key,
-            since=since,
-            until=until,
-            older_than=older_than,
-        )
+        query = filters.query()
         place = existing(data)
         with closing(LogReader(place.read_log())) as log:
             query = correct_names(query, log, lambda: deployed_names(place))

@@ -2,38 +2,52 @@
 
 from __future__ import annotations
 
+import json
 import re
 import threading
+import time
+from datetime import datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from starlette.responses import RedirectResponse
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
+from starlette.responses import HTMLResponse, RedirectResponse
 
 from raytx.orchestrator.admin import health
-from raytx.orchestrator.console.actions import offered_for
-from raytx.orchestrator.console.charts import MetricsWindow, picture, plots
-from raytx.orchestrator.console.connection import ConnectionState
-from raytx.orchestrator.console.formatting import (
-    SAGA_COLUMNS,
-    SERVICE_COLUMNS,
-    SHARD_COLUMNS,
+from raytx.orchestrator.admin.number_text import (
     UNKNOWN,
-    log_metrics,
-    overview_metrics,
-    saga_metrics,
-    service_cells,
-    shard_cells,
+    age,
+    format_duration,
+    local_time,
+    number,
+    size,
+    zone_label,
+    zone_of,
 )
+from raytx.orchestrator.console.charts import picture, plots
+from raytx.orchestrator.console.connection import ConnectionState
 from raytx.orchestrator.console.queries import LIMIT_MAX, PARKED_MAX, TEXT_LENGTH_MAX, filters_of
+from raytx.orchestrator.console.security import NAME_DEFAULT
+from raytx.orchestrator.errors import CATALOGUE
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator
 
     from starlette.requests import Request
     from starlette.responses import Response
 
     from raytx.orchestrator.admin.health import Observed
-    from raytx.orchestrator.console.connection import ConnectionStatus
-    from raytx.orchestrator.console.site import Site
+    from raytx.orchestrator.console.connection import Connection, ConnectionStatus
+    from raytx.orchestrator.console.queries import Queries
+    from raytx.orchestrator.console.security import Access
+
+# The browser's time zone, stored by the pages' script
+ZONE_COOKIE = "raytx_zone"
+
 
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
 FAILURES_MAX = 5
@@ -58,10 +72,64 @@ _RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "pa
 _NUMBERS = re.compile(r"\d+")
 
 
+class Site:
+    """What all pages share.
+
+    Attributes:
+        guard: the ASGI application.
+        first_seen: when each alert was first seen.
+    """
+
+    def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
+        self.queries, self.connection, self.access = queries, connection, access
+        self.first_seen = FirstSeen()
+
+    @property
+    def can_act(self) -> bool:
+        """Whether operator actions are possible now."""
+        return self.connection.status.state is ConnectionState.ATTACHED
+
+    def now_ms(self) -> int:
+        """Unix time, ms."""
+        return time.time_ns() // 1_000_000
+
+    def zone_name(self, request: Request) -> str:
+        """The browser's time zone; UTC if it has not sent one, or this machine does not know it."""
+        return str(getattr(zone_of(request.cookies.get(ZONE_COOKIE, "")), "key", "UTC"))
+
+    def render(
+        self, request: Request, template: str, status_code: int = 200, **context: Any
+    ) -> Response:
+        """A page, or only the part that changes if the page's own script asks for it."""
+        now_ms, zone_name = self.now_ms(), self.zone_name(request)
+        zone = zone_of(zone_name)
+        values = {
+            "path": request.url.path,
+            "user": request.state.user or NAME_DEFAULT,
+            "is_logged_in": bool(request.state.user),
+            "has_token": self.access.token is not None,
+            "may_read": self.access.may_read(request),
+            "form_token": request.state.form_token,
+            "data": self.queries.place.data,
+            "connection": self.connection.status,
+            "can_act": self.can_act,
+            "is_app_outdated": self.queries.is_app_outdated,
+            "now_ms": now_ms,
+            "zone_name": zone_name,
+            "zone_label": zone_label(datetime.now(zone)),
+            "clock": lambda at_ms: local_time(at_ms, zone, now_ms),
+            "ago": lambda at_ms: age(at_ms, now_ms),
+            "layout": "fragment.html" if "x-fragment" in request.headers else "base.html",
+            **context,
+        }
+        return HTMLResponse(_templates().get_template(template).render(values), status_code)
+
+
 def overview(site: Site, request: Request) -> Response:
     """What is wrong, what failed last, and how every saga is doing."""
     sample, window = site.connection.latest(), site.connection.window()
-    observed = site.queries.observed(sample.statuses if sample else [])
+    statuses = sample.statuses if sample else []
+    observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
     found = alerts_of(site.connection.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
     return site.render(
@@ -70,13 +138,10 @@ def overview(site: Site, request: Request) -> Response:
         alerts=alerts,
         headline=_headline(alerts),
         backlog=observed.backlog,
-        metrics=overview_metrics(window),
+        metrics=_overview_metrics(window) if sample else {},
         is_readable=not observed.unreadable,
         failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
-        saga_columns=SAGA_COLUMNS,
-        sagas=saga_metrics(
-            window, MetricsWindow(None, sample) if sample else None, site.queries.deployed().sagas
-        ),
+        sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if sample else {},
         plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
 
@@ -118,7 +183,7 @@ def transactions(site: Site, request: Request) -> Response:
         states=STATES,
         deployed=site.queries.deployed(),
         hint="" if found else site.queries.unknown_code_hint(filters.code),
-        offered=offered_for(site, filters) if filters.restrict else [],
+        offered=site.queries.actions_for(filters) if site.can_act and filters.restrict else [],
     )
 
 
@@ -143,16 +208,15 @@ def parked(site: Site, request: Request) -> Response:
 def services(site: Site, request: Request) -> Response:
     """The state of every service and saga."""
     sample, deployed = site.connection.latest(), site.queries.deployed()
+    window = site.connection.window()
     return site.render(
         request,
         "services.html",
         statuses={status["role"]: status for status in sample.statuses} if sample else {},
         deployed=deployed,
         pauses=site.queries.pauses(),
-        breakers=breakers_of(sample.statuses if sample else []),
-        columns=SERVICE_COLUMNS,
-        cells=service_cells(site.connection.window(), deployed.services),
-        blanks=[UNKNOWN] * len(SERVICE_COLUMNS),
+        breakers=health.breakers_of(sample.statuses if sample else []),
+        rows={name: _service_metrics(window, name) for name in deployed.services},
     )
 
 
@@ -169,12 +233,8 @@ def shards(site: Site, request: Request) -> Response:
         "shards.html",
         statuses=statuses,
         facts=site.queries.log_facts(),
-        metrics=log_metrics(window),
-        columns=SHARD_COLUMNS,
-        cells=shard_cells(
-            window, [status["name"] for status in statuses if status["role"] == "orchestrator"]
-        ),
-        blanks=[UNKNOWN] * len(SHARD_COLUMNS),
+        metrics=_log_metrics(window.of("log")) if sample else {},
+        rows={one["name"]: _shard_metrics(window.shards.of(one["name"])) for one in statuses},
     )
 
 
@@ -206,6 +266,75 @@ ROUTES: dict[str, Callable[[Site, Request], Response]] = {
     "/shards": shards,
     "/acts": operator_actions,
 }
+
+
+def _overview_metrics(window: MetricsWindow) -> dict[str, tuple[str, str]]:
+    """Return the value and the unit of each tile."""
+    shards = window.shards
+    decided, aborted = shards.rate("transactions"), shards.rate("transactions", outcome="aborted")
+    return {
+        "Decided": (number(decided), "/s"),
+        "Aborted": (number(100 * (aborted or 0) / decided if decided else None), "%"),
+        "Refused": (number(shards.rate("rejected")), "/s"),
+        "p50": (number(shards.quantile("decide_ms", 0.5)), "ms"),
+        "p99": (number(shards.quantile("decide_ms", 0.99)), "ms"),
+        "Disk free": (size(window.of("log").total("disk_free_bytes")), ""),
+    }
+
+
+def saga_metrics(
+    recent: MetricsWindow, since_start: MetricsWindow, sagas: Iterable[str]
+) -> dict[str, tuple[dict[str, str], str]]:
+    """Return each saga's cells and its most frequent abort code; `sagas` are always listed."""
+    names = sorted({*sagas, *since_start.totals("transactions", "saga")})
+    rows, recents = {}, recent.shards.by("saga", names)
+    for name, whole in since_start.by("saga", names).items():
+        outcomes = whole.totals("transactions", "outcome")
+        codes = whole.totals("transactions", "code", outcome="aborted")
+        aborted = outcomes["aborted"]
+        share = f" ({number(100 * aborted / outcomes.total())} %)" if aborted else ""
+        cells = {
+            "Decided/s": number(recents[name].rate("transactions")),
+            "Committed": number(outcomes["committed"]),
+            "Aborted": number(aborted, share),
+            "p50": number(whole.quantile("decide_ms", 0.5), " ms"),
+            "p99": number(whole.quantile("decide_ms", 0.99), " ms"),
+        }
+        rows[name] = cells, max(codes, key=codes.__getitem__, default="")
+    return rows
+
+
+def _service_metrics(window: MetricsWindow, name: str) -> dict[str, str]:
+    shards, own = window.shards, window.of(f"service-{name}")
+    prepare = {"service": name, "phase": "prepare"}
+    return {
+        "Waiting": number(shards.total("waiting", service=name)),
+        "Prepare p50": number(shards.quantile("step_ms", 0.5, **prepare), " ms"),
+        "Prepare p99": number(shards.quantile("step_ms", 0.99, **prepare), " ms"),
+        "Retries/s": number(shards.rate("retries", service=name)),
+        "Held": number(own.total("held")),
+        "Undecided": number(own.total("in_doubt")),
+    }
+
+
+def _shard_metrics(own: MetricsWindow) -> dict[str, str]:
+    return {
+        "Open": number(own.total("open")),
+        "Decided/s": number(own.rate("transactions")),
+        "Append p99": number(own.quantile("append_ms", 0.99), " ms"),
+        "Partitions": number(own.total("partitions")),
+    }
+
+
+def _log_metrics(own: MetricsWindow) -> dict[str, str]:
+    return {
+        "Records written": number(own.rate("log_records"), " /s"),
+        "Records per commit": number(own.mean("log_commit_records")),
+        "Commit p99": number(own.quantile("commit_ms", 0.99), " ms"),
+        "Waiting for the writer": number(own.total("log_queue")),
+        "Size": size(own.total("database_bytes")),
+        "Disk free": size(own.total("disk_free_bytes")),
+    }
 
 
 class Alert(NamedTuple):
@@ -274,15 +403,6 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
                 )
 
 
-def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """The worst circuit breaker of every service among all shards; of equals the oldest."""
-    worst: dict[str, Mapping[str, Any]] = {}
-    for status in statuses:
-        for service, report in (status.get("breakers") or {}).items():
-            worst[service] = max(worst.get(service, report), report, key=_badness)
-    return worst
-
-
 def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:
     if connection.state is ConnectionState.DOWN:
         yield Alert(
@@ -314,12 +434,46 @@ def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Aler
 def _began_ms(rule: str, what: str, observed: Observed) -> int:
     """When a problem began, if that is stored; otherwise 0."""
     if rule == "breakers":
-        report = breakers_of(observed.actors).get(what.partition(" ")[0], {})
+        report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
         return int(report.get("since_ms") or 0)
     if rule == "unfinished":
         return observed.now_ms - observed.backlog.oldest_unfinished_ms
     return 0
 
 
-def _badness(report: Mapping[str, Any]) -> tuple[int, int]:
-    return {"closed": 0, "half_open": 1, "open": 2}.get(report["state"], 0), -report["since_ms"]
+def code_marked(text: str) -> Markup:
+    """A sentence that starts with a capital; text between backticks becomes code."""
+    parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
+    return Markup("").join(
+        Markup("<code>{}</code>").format(part) if index % 2 else part
+        for index, part in enumerate(parts)
+    )
+
+
+@cache
+def _templates() -> Environment:
+    templates = Environment(
+        loader=PackageLoader("raytx.orchestrator.console"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    templates.globals["unknown"] = UNKNOWN
+    templates.filters.update(
+        iso=iso,
+        duration=format_duration,
+        pretty=lambda value: json.dumps(value, indent=2, ensure_ascii=False, default=str),
+        redact=redact,
+        code_marked=code_marked,
+        number=number,
+        remedy=remedy_of,
+    )
+    return templates
+
+
+def remedy_of(code: str) -> str:
+    """What to do about an error code of raytx; "" for the codes of an app."""
+    entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
+    return f"{entry.remedy}." if entry else ""

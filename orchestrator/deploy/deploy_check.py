@@ -14,9 +14,13 @@ The code that served last is never checked, so it can always start again. The ch
 
 from __future__ import annotations
 
+import hashlib
+import inspect
+import sys
 from collections import defaultdict
 from contextlib import ExitStack, closing, suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -25,15 +29,11 @@ from raytx.actors.runtime.store import row_of
 from raytx.orchestrator.core.ids import fingerprint_of
 from raytx.orchestrator.core.records import Decision
 from raytx.orchestrator.core.saga import BuilderError, Context
-from raytx.orchestrator.deploy.definitions import (
-    is_unchanged,
-    operation_of,
-    stored_definitions,
-    version_key,
-)
+from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.log_rows import load_stored
+from raytx.orchestrator.storage.place import Definitions, SagaDefinition, StepDefinition
 from raytx.orchestrator.storage.sql_tables import UNSETTLED
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, StoreError
 from raytx.orchestrator.user_code import describe_failure, is_app_error
@@ -42,8 +42,10 @@ from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from types import ModuleType
 
     from raytx.actors.runtime.ledger import Row
+    from raytx.actors.runtime.operation import BoundService, Operation
     from raytx.orchestrator.core.records import StoredTransaction
     from raytx.orchestrator.core.saga import Saga, Step
     from raytx.orchestrator.runtime.app import App
@@ -60,12 +62,9 @@ _ABSENT: Final = object()
 
 
 class Built(NamedTuple):
-    """What a builder made of the results that are known so far.
+    """A builder's output, given a number of `results`.
 
-    Attributes:
-        results: how many it was given.
-        request: empty if it raised.
-        fits: whether the request has the fields of its model.
+    `request` is empty if the builder raised; `fits` says whether it has its model's fields.
     """
 
     results: int
@@ -76,11 +75,8 @@ class Built(NamedTuple):
 class NextRequests(NamedTuple):
     """The requests of a transaction that no ledger has yet.
 
-    Attributes:
-        transaction: its id.
-        by_step: what the builder of each such step gave.
-        has_drifted: it is decided, and this code fails the check for it: an earlier release let in
-            an edit after it had begun.
+    `has_drifted` marks a decided transaction for which even this code fails the check, because an
+    earlier release allowed an edit after it had begun.
     """
 
     transaction: str
@@ -89,14 +85,13 @@ class NextRequests(NamedTuple):
 
 
 class Unfinished(NamedTuple):
-    """A transaction that is open, or has ended while a resolved step is still repeated."""
+    """A transaction that is open, or has ended while a resolved step is still retried."""
 
     id: str
     saga: str
     version: int
 
     def refusal(self, problem: str, remedy: str = _NEW_VERSION) -> DefiniteError:
-        """Make the error that refuses new code because of this transaction."""
         return DefiniteError(
             ErrorCode.CONFIG,
             f"the new code would change open transaction {self.id} of saga {self.saga} version "
@@ -115,21 +110,11 @@ def check_app(
     after: str = "",
     starting: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Refuse an app that would change an unfinished transaction.
+    """Refuse an app that would change an unfinished transaction; raises like `check_deploy`.
 
-    Args:
-        place: of the deployment.
-        app: the new app.
-        definitions: of the new app.
-        previous: `next_requests` of the code that served last, if that can still be imported.
-        after: the app's code runs only for transactions with a higher id.
-        starting: called with a transaction's id before the app's code runs for it, and with ""
-            before more are read.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming the saga, the step or field, and the remedy;
-            E_STORE_REFUSED.
-        IndefiniteError: E_UNREACHABLE: the database does not answer.
+    `previous` is the `next_requests` of the code that served last, if that can still be imported.
+    The app's code runs only for ids above `after`. `starting` is called with each id before that
+    code runs, and with "" before more transactions are read.
     """
     before = stored_definitions(place)
     if is_unchanged(before, definitions):
@@ -316,7 +301,9 @@ class _Replay:
         data = self._read("input", _NEW_INPUT, self._saga.decode_input, self._input)
         self._check_complete("input", _NEW_INPUT, data, self._input)
         results = {
-            name: decode_plain(_plain(row.result)) for name, row in self._rows.items() if row.result
+            name: decode_plain(_as_reported(row.result))
+            for name, row in self._rows.items()
+            if row.result
         }
         for step in self._saga.steps:
             known = sorted(self._saga.ancestors[step.name] & set(results))
@@ -351,10 +338,10 @@ class _Replay:
         if row.result:
             what = f"result of step {row.step!r}"
             result = self._read(what, _NEW_OPERATION, operation.read_result, row.result)
-            self._check_complete(what, _NEW_OPERATION, result, _plain(row.result))
+            self._check_complete(what, _NEW_OPERATION, result, _as_reported(row.result))
 
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
-        """Before the decision a prepare may be repeated, and must then have the very same bytes."""
+        """Before the decision a prepare may be retried, and must then have the very same bytes."""
         if not self._has_all_results(step, context):
             return
         old, new = row.request, self._build(step, context)
@@ -448,7 +435,7 @@ class _Replay:
                 )
 
 
-def _plain(result: bytes) -> bytes:
+def _as_reported(result: bytes) -> bytes:
     """A stored result as its service reports it to the shard."""
     return plain_result(result) if result.startswith(BEGINS_EXACT) else result
 
@@ -462,3 +449,103 @@ def _differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]
             yield from _differences(old.get(key, _ABSENT), new.get(key, _ABSENT), f"{path}.{key}")
     elif old != new:
         yield path.removeprefix("."), new
+
+
+def definitions_of(app: App, app_path: str, code: str) -> Definitions:
+    """Describe an imported app's sagas; `code` is the digest of its copy, or "".
+
+    Definitions are part of the deployment's record, so backups and copies include them. They are
+    replaced by the same write that publishes the gateway's address: no transaction begins before
+    its definition is stored, and a failed start leaves the previous definitions in place.
+    """
+    sagas = {version_key(saga.name, saga.version): _saga(app, saga) for saga in app.sagas}
+    return Definitions(app_path, code, _source_digest(app, app_path), sagas)
+
+
+def stored_definitions(place: Place) -> Definitions | None:
+    """Return the definitions of the last deployment that served; None if they are unknown."""
+    record = place.record()
+    if record is None:
+        return None
+    if record.definitions is not None:
+        return record.definitions
+    # Earlier releases listed the steps beside their copy of the code. An empty copy is shared by
+    # all installed apps, so its list may describe another one.
+    code = fetch_code(place, record.code)
+    if code is None or not code.files:
+        return None
+    sagas = {
+        key: SagaDefinition({one.step: StepDefinition(one.service, one.operation) for one in steps})
+        for key, steps in code.sagas.items()
+    }
+    return Definitions(record.app, record.code, None, sagas)
+
+
+def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
+    """Return whether both are known, and come from the same code."""
+    if before is None or new is None:
+        return False
+    if before.source is None:
+        return (before.app, before.code) == (new.app, new.code)
+    return before == new
+
+
+def version_key(saga: str, version: int) -> str:
+    return f"{saga} {version}"
+
+
+def operation_of(app: App, step: Step) -> Operation:
+    return cast("BoundService", app.by_service[step.service]).bound[step.operation]
+
+
+def _saga(app: App, saga: Saga) -> SagaDefinition:
+    steps = {
+        step.name: StepDefinition(
+            step.service, step.operation, sorted(set(step.after)), _kind(app, step)
+        )
+        for step in saga.steps
+    }
+    return SagaDefinition(steps, saga.rollback_order.value)
+
+
+def _kind(app: App, step: Step) -> str:
+    """Each kind of handler finds a prepared step's holds in another place. These are stored."""
+    if step.after_commit:
+        return "after_commit"
+    operation = operation_of(app, step)
+    if operation.is_async:
+        return "async def"
+    kind = "def on SQL tables" if app.by_service[step.service].has_own_tables else "def"
+    return kind if operation.ask is None else f"{kind} with ask"
+
+
+def _source_digest(app: App, app_path: str) -> str:
+    """Digest the packages that define an app: its copy leaves installed packages out."""
+    parts = [
+        sys.modules.get(app_path.partition(":")[0]),
+        *map(type, app.services),
+        *(saga.input for saga in app.sagas),
+        *(step.request for saga in app.sagas for step in saga.steps),
+    ]
+    modules = {inspect.getmodule(part) for part in parts}
+    packages = {_package_of(one) for one in modules if one and getattr(one, "__file__", None)}
+    digests = sorted(digest for package in packages for digest in _file_digests(package))
+    return hashlib.sha256(b"".join(digests)).hexdigest()[:16]
+
+
+def _package_of(module: ModuleType) -> Path:
+    """Return the folder of a module's top-level package, or its file if it is in none."""
+    path = Path(str(module.__file__))
+    for _ in range(module.__name__.count(".") + hasattr(module, "__path__")):
+        if (path.parent / "__init__.py").is_file():
+            path = path.parent
+    return path
+
+
+def _file_digests(path: Path) -> Iterator[bytes]:
+    with suppress(OSError):
+        if path.suffix == ".py":
+            yield hashlib.sha256(path.read_bytes()).digest()
+        elif (path / "__init__.py").is_file():
+            for inner in path.iterdir():
+                yield from _file_digests(inner)

@@ -1,7 +1,4 @@
-"""Start and end a supervisor from another process, as `raytx up` and `raytx down` do.
-
-This module does not import Ray.
-"""
+"""Starts and stops a supervisor from another process, for `raytx up` and `raytx down`."""
 
 from __future__ import annotations
 
@@ -10,14 +7,15 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.ray_environment import supervisor_environment
+from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
+from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
@@ -29,8 +27,6 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.core.settings import Settings
 
-STOP_S_MAX = 30.0
-KILL_S_MAX = 5.0
 USERS_S_MAX = 2.0
 LOG_BYTES_MAX = 10 * 1024 * 1024
 _TAIL_LINES = 5
@@ -51,47 +47,27 @@ def bring_up(
     working_dir: str = "",
     progress: Callable[[str], None] = lambda _: None,
 ) -> tuple[DeploymentRecord, Supervisor]:
-    """Start a supervisor and wait until its deployment serves.
+    """Start a supervisor and wait until its deployment serves; see its options in `supervisor`.
 
-    The supervisor outlives this process unless `foreground` is set.
-
-    Args:
-        place: of the deployment.
-        app_path: import path of the app.
-        settings: of the deployment.
-        address: of a Ray cluster to join; None for a head of its own.
-        dashboard: whether an own head has Ray's dashboard.
-        foreground: the supervisor shares this terminal, and its log goes to stderr instead of
-            `DIR/logs/keeper.log`.
-        embedded: the deployment ends with the last program that uses it, and not only when it is
-            stopped.
-        code: the copy of the app's code to run; "" for a new copy of its files.
-        working_dir: folder with the code for the nodes of a cluster; "" if they have it.
-        progress: called with what is being done.
+    The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, it
+    shares this terminal and logs to stderr instead.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing runs.
-        IndefiniteError: E_UNREACHABLE: the deployment did not start.
+        IndefiniteError: E_UNREACHABLE if the deployment did not start.
     """
     place.prepare()
-    command = [sys.executable, "-m", "raytx.orchestrator.deploy.supervisor"]
-    command += ["--data", str(place.path), "--app", app_path]
-    command += ["--settings", settings.model_dump_json()]
-    command += ["--working-dir", working_dir] if working_dir else []
-    command += ["--dashboard"] if dashboard else []
-    command += ["--address", address] if address else []
-    command += ["--embedded"] if embedded else []
-    command += ["--code", code] if code else []
-    reading, writing = os.pipe()
-    try:
-        supervisor = _start(
-            [*command, "--report-fd", str(writing)], place, writing, foreground=foreground
-        )
-    except BaseException:
-        os.close(reading)
-        raise
-    finally:
-        os.close(writing)
+    command = supervisor_command(
+        data=place.path,
+        app=app_path,
+        settings=settings.model_dump_json(),
+        working_dir=working_dir,
+        dashboard=dashboard,
+        address=address,
+        embedded=embedded,
+        code=code,
+    )
+    supervisor, reading = _start(command, place, foreground=foreground)
     try:
         _await_serving(reading, supervisor, place, progress, foreground=foreground)
     except BaseException:
@@ -100,26 +76,26 @@ def bring_up(
     record = place.running()
     if record is None:
         raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"the deployment on {place.data} ended as soon as it served"
+            ErrorCode.UNREACHABLE, f"the deployment on {place.data} stopped right after it started"
         )
     return record, supervisor
 
 
+def supervisor_command(**options: object) -> list[str]:
+    """Return a supervisor's command line; options with a false value are left out."""
+    command = [sys.executable, "-m", "raytx.orchestrator.deploy.supervisor"]
+    for name, value in options.items():
+        if value:
+            command += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
+    return command
+
+
 def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
-    """End the deployment of a data directory, and what a killed one left behind.
-
-    Args:
-        place: of the deployment.
-        progress: called with what is being done.
-
-    Returns:
-        Whether there was anything to end.
+    """Stop a deployment, or clean up after a killed one; return whether there was either.
 
     Raises:
-        DefiniteError: E_DATA_DIR_IN_USE: the deployment belongs to the programs that use it, or
-            another process is just taking the directory.
-        IndefiniteError: E_UNREACHABLE: the Ray cluster that a killed supervisor had joined does not
-            answer.
+        DefiniteError: E_DATA_DIR_IN_USE if it is embedded, or another process is starting one.
+        IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
     if record is not None and (record.on_cluster or not is_local(record.owner)):
@@ -136,7 +112,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
     try:
         left = clean_up(place)
         if left is not None and not left.own_head and left.address:
-            from raytx.orchestrator.deploy.deployment import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+            from raytx.orchestrator.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 
             remove_actors(left)
     finally:
@@ -145,11 +121,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
 
 
 def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
-    """Refuse to stop a deployment that ends with the programs that use it.
-
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE, naming those programs.
-    """
+    """Raise E_DATA_DIR_IN_USE for an embedded deployment, naming the programs that use it."""
     if record.keeper:
         return
     (answer,) = (
@@ -166,37 +138,35 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
 def forward_signals(supervisor: Supervisor) -> int:
     """Forward SIGTERM and SIGINT to a supervisor until it ends; returns its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: _signal(supervisor))
+        signal.signal(number, lambda *_: supervisor.terminate())
     return supervisor.wait()
 
 
-def _signal(supervisor: Supervisor) -> None:
-    with suppress(ProcessLookupError):
-        supervisor.send_signal(signal.SIGTERM)
-
-
-def _start(command: list[str], place: Place, writing: int, *, foreground: bool) -> Supervisor:
+def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Supervisor, int]:
+    """Return the new process, and the reading end of the pipe that it reports to."""
     entries = [*import_path(), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     environment = supervisor_environment(os.environ, own_head="--address" not in command) | {
         "PYTHONPATH": os.pathsep.join(dict.fromkeys(entry for entry in entries if entry))
     }
-    if foreground:
-        return subprocess.Popen(  # noqa: S603
-            command, env=environment, pass_fds=(writing,), stdin=subprocess.DEVNULL
-        )
-    log = os.open(_log_path(place), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        return subprocess.Popen(  # noqa: S603 - this interpreter, this package
-            command,
+    with ExitStack() as always, ExitStack() as on_failure:
+        reading, writing = os.pipe()
+        always.callback(os.close, writing)
+        on_failure.callback(os.close, reading)
+        log = None
+        if not foreground:
+            log = os.open(_log_path(place), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+            always.callback(os.close, log)
+        supervisor = subprocess.Popen(  # noqa: S603 - this interpreter, this package
+            [*command, "--report-fd", str(writing)],
             env=environment,
             pass_fds=(writing,),
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            start_new_session=True,
+            start_new_session=not foreground,
         )
-    finally:
-        os.close(log)
+        on_failure.pop_all()
+    return supervisor, reading
 
 
 def _log_path(place: Place) -> Path:
@@ -245,8 +215,8 @@ def _tail(path: Path) -> str:
 
 
 def _give_up(supervisor: Supervisor) -> None:
-    """End a supervisor that did not start or is not wanted any more; it cleans up after itself."""
-    _signal(supervisor)
+    """Stop a supervisor that failed to start or is no longer wanted; it cleans up itself."""
+    supervisor.terminate()
     try:
         supervisor.wait(STOP_S_MAX)
     except subprocess.TimeoutExpired:
@@ -260,5 +230,5 @@ def _end_supervisor(
     refuse_embedded(place, record)
     progress(f"stopping supervisor {record.owner.pid}")
     if not ask_to_end(record.owner, STOP_S_MAX):
-        progress(f"supervisor {record.owner.pid} does not end: killing it")
+        progress(f"supervisor {record.owner.pid} does not exit: killing it")
         end_process(record.owner, KILL_S_MAX)

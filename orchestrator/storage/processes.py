@@ -1,8 +1,4 @@
-"""Name a process so that a reused pid is never mistaken for it, and end exactly that process.
-
-A process is identified by its pid and start time, within one boot of the machine and one pid
-namespace.
-"""
+"""Identifies, signals and waits for processes without being misled by reused pids."""
 
 from __future__ import annotations
 
@@ -10,6 +6,7 @@ import os
 import select
 import signal
 import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,13 +17,9 @@ if TYPE_CHECKING:
 
 
 class ProcessId(msgspec.Struct, frozen=True):
-    """Identifies one process; stored in lock files and in `deployment.json`.
+    """A pid with its boot, pid namespace and start time (clock ticks after boot).
 
-    Attributes:
-        boot: the kernel's id of the boot.
-        namespace: the pid namespace.
-        pid: reused by the kernel after the process has ended.
-        started: start time, in clock ticks after boot.
+    It is stored in lock files and in `deployment.json`.
     """
 
     boot: str
@@ -36,7 +29,6 @@ class ProcessId(msgspec.Struct, frozen=True):
 
 
 def this_process() -> ProcessId:
-    """The process that calls this function."""
     _, started = _state_and_start(os.getpid())
     return ProcessId(boot_id(), _pid_namespace(), os.getpid(), started)
 
@@ -58,37 +50,30 @@ def is_local(process: ProcessId) -> bool:
 
 
 def ask_to_end(process: ProcessId, wait_s: float) -> bool:
-    """Send SIGTERM to exactly this process and wait for its end; returns whether it has ended."""
-    try:
+    """Send SIGTERM to exactly this process, and return whether it exits in time."""
+    return wait_for_exit(process, wait_s, send=signal.SIGTERM)
+
+
+def wait_for_exit(process: ProcessId, wait_s: float, *, send: signal.Signals | None = None) -> bool:
+    """Return whether exactly this process exits in time, after an optional signal."""
+    with suppress(ProcessLookupError), ExitStack() as stack:
         pidfd = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return True
-    try:
-        # Checked after pidfd_open: from then on the descriptor names one process, whatever becomes
-        # of the pid.
-        if not is_alive(process):
-            return True
-        signal.pidfd_send_signal(pidfd, signal.SIGTERM)
-        return bool(wait_for_end([pidfd], wait_s))
-    except ProcessLookupError:
-        return True
-    finally:
-        os.close(pidfd)
+        stack.callback(os.close, pidfd)
+        # Checked after pidfd_open: the descriptor names one process even if the pid is reused.
+        if is_alive(process):
+            if send is not None:
+                signal.pidfd_send_signal(pidfd, send)
+            return bool(wait_for_end([pidfd], wait_s))
+    return True
 
 
 def end_process(
     process: ProcessId, wait_s: float, *, still: Callable[[], bool] = lambda: True
 ) -> bool:
-    """Send SIGKILL to exactly this process and wait for its end.
+    """Send SIGKILL to exactly this process, and return whether it exits in time.
 
-    Args:
-        process: the process to end.
-        wait_s: how long to wait, seconds.
-        still: called just before the signal is sent; False spares the process.
-
-    Returns:
-        Whether the process has ended. False also for a process of another machine, boot or pid
-        namespace, which cannot be checked from here.
+    `still` is called just before the signal; False spares the process. The result is also False for
+    a process of another machine, boot or pid namespace, which cannot be checked from here.
     """
     if not is_local(process):
         return False
@@ -97,7 +82,7 @@ def end_process(
     except ProcessLookupError:
         return True
     try:
-        # Read after pidfd_open, as in `ask_to_end`.
+        # Read after pidfd_open, as in `wait_for_exit`.
         _, started = _state_and_start(process.pid)
         if started != process.started:
             return True
@@ -112,12 +97,7 @@ def end_process(
 
 
 def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[ProcessId]:
-    """Send SIGKILL to exactly these processes, never to the caller; returns those still alive.
-
-    Args:
-        processes: those to end.
-        wait_s: how long to wait for all of them together, seconds.
-    """
+    """Send SIGKILL to exactly these processes, never to the caller; returns those still alive."""
     end_s = time.monotonic() + wait_s
     others = [process for process in processes if process.pid != os.getpid() and is_alive(process)]
     return [
@@ -128,15 +108,7 @@ def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[Process
 
 
 def wait_for_end(pidfds: Iterable[int], wait_s: float | None = None) -> list[int]:
-    """Wait until one of some processes ends.
-
-    Args:
-        pidfds: their descriptors, from `os.pidfd_open`.
-        wait_s: how long to wait, seconds; None = without limit.
-
-    Returns:
-        The descriptors of the processes that have ended; empty after `wait_s`.
-    """
+    """Wait until one of the processes exits; return the ready descriptors, or [] on timeout."""
     # Not select(2), which takes no descriptor above 1,023.
     poll = select.poll()
     for pidfd in pidfds:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from integration import versions_app
-from raytx.orchestrator.deploy.deployment import _modules, start_deployment
+from raytx.orchestrator.deploy.supervisor.deployment import _modules, start_deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
@@ -17,9 +17,10 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
     [
         ("raises", r"main thread.*fails_in_actors.py, line \d+, in __init__: signal.signal"),
         ("exits", r"SystemExit: no licence .*fails_in_actors.py, line \d+"),
-        ("dies", "the process that imports it ends"),
+        ("dies", "the importing process exits"),
     ],
 )
+@pytest.mark.slow
 def test_the_error_has_the_line_of_the_app(
     head: None, tmp_path: Path, app: str, named: str
 ) -> None:
@@ -31,6 +32,6 @@ def test_the_error_has_the_line_of_the_app(
 
 def test_the_fork_server_does_not_import_the_app() -> None:
     assert _modules(versions_app.old, "integration.versions_app:old") == [
-        "raytx.orchestrator.deploy.deployment",
+        "raytx.orchestrator.deploy.supervisor.deployment",
         "raytx.actors.runtime.actor",
     ]

@@ -9,12 +9,13 @@ from typer.testing import CliRunner
 
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
+from raytx.loadgen.chaos.campaign import ChaosOptions
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
-from raytx.loadgen.chaos.planned_faults import ChaosOptions
+from raytx.loadgen.chaos.faults import possible_kinds
 from raytx.loadgen.cli import cli
-from raytx.orchestrator.admin.database_checks import examine_database, judge
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.console.security import Access
+from raytx.orchestrator.doctor.database import examine_database, judge
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.postgres.days import DAY_MS
@@ -37,6 +38,7 @@ def problems(findings):
     return {one.check: one.health for one in findings if one.health != "ok"}
 
 
+@pytest.mark.slow
 def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_installed):
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
         url = url_of_all(primary, standby)
@@ -130,4 +132,5 @@ def test_chaos_refuses_what_it_cannot_do_to_a_database(postgres_url, words, text
 
 
 def test_chaos_leaves_faults_of_files_out(postgres_url):
-    assert ChaosOptions(app="", data=place_at(postgres_url).path).kinds() == USUAL - DISK_KINDS
+    options = ChaosOptions(app="", data=place_at(postgres_url).path)
+    assert possible_kinds(options) == USUAL - DISK_KINDS

@@ -74,6 +74,7 @@ LAYERS = (
     "actors.sql_service",
     "actors.testing",
     "orchestrator.deploy",
+    "orchestrator.doctor",
     "orchestrator.client",
     "orchestrator",
     "actors.models",
@@ -97,7 +98,7 @@ LAYERS = (
 )
 # Their coroutines are those of a flow, which no event loop runs, and `Tx.now` is a datetime
 DRIVEN_BY_HAND = {PurePosixPath(f"orchestrator/core/{name}.py") for name in ("tx", "flow_run")}
-RAY_EDGE = PurePosixPath("orchestrator/deploy/deployment.py")
+RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
 # They compare raytx with actors without it
 RIVALS = "benchmarks"
 
@@ -315,7 +316,7 @@ def test_every_module_is_named_after_a_concept(found: Findings) -> None:
         ("actors/runtime/actor.py", "from raytx.loadgen.cli import main"),
         (
             "actors/runtime/actor.py",
-            "from raytx.orchestrator.deploy.deployment import start_deployment",
+            "from raytx.orchestrator.deploy.supervisor.deployment import start_deployment",
         ),
         ("actors/runtime/actor.py", "from raytx.orchestrator import client"),
     ],

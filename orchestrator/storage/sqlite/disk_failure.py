@@ -1,5 +1,6 @@
-"""After a disk error, copy the database into new files before anything else is written.
+"""Handles a full disk (see `ReservedSpace`) and a failing one.
 
+After a disk error, the database is copied into new files before anything else is written.
 After a failed fsync the kernel marks the pages clean although they are not on the disk. A later
 fsync succeeds and writes nothing, and whatever is committed to the same file after that is lost
 with those pages at the next loss of power. So a process that meets such an error leaves a note
@@ -19,23 +20,33 @@ Once the second name exists, the next opening continues from there.
 
 from __future__ import annotations
 
-import contextlib
 import errno
+import os
+import resource
 import sqlite3
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.sqlite.high_water_mark import mark_path, renew_mark
+from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raytx.orchestrator.storage.sqlite.disk import Files
 
+
 _CHUNK: Final = 1 << 20
 _SIDES: Final = ("-wal", "-shm", "-journal")
 _NO_INDEX: Final = frozenset(
     {sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMMAP, sqlite3.SQLITE_IOERR_SHMOPEN}
 )
+# The write-ahead log (16 MiB) copied into a database that grows by all of it, and some reserve.
+RESERVED_BYTES: Final = 24 << 20
+REFILL_EVERY_MS: Final = 1_000
+_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_TRIED_BYTES: Final = 1 << 18
 
 
 class CopyError(Exception):
@@ -43,14 +54,13 @@ class CopyError(Exception):
 
 
 def replace_failed(files: Files, path: Path) -> bool:
-    """Replace a database whose disk has failed by a copy; its owner calls this before opening it.
+    """Replace a database with a copy if its disk has failed, and return whether it had.
 
-    Returns:
-        Whether there was an error to recover from.
+    The owner calls this before opening the database.
 
     Raises:
-        CopyError: it cannot be copied; nothing has been changed.
-        sqlite3.Error, OSError: the disk is full or fails again; the call can be repeated.
+        CopyError: it cannot be copied; nothing was changed.
+        sqlite3.Error, OSError: the disk is full or failed again; the call can be retried.
     """
     if not has_failed(files, path):
         return False
@@ -75,21 +85,15 @@ def has_failed(files: Files, path: Path) -> bool:
 
 def note_failure(files: Files, path: Path, error: BaseException) -> None:
     """Leave the note for the next process; where that fails too, nothing more can be done."""
-    with contextlib.suppress(OSError):
-        note = files.open(_note(path), create=True)
-        try:
-            note.write(str(error).encode(errors="replace"), 0)
-            note.sync()
-        finally:
-            note.close()
+    with suppress(OSError), closing(files.open(_note(path), create=True)) as note:
+        note.write(str(error).encode(errors="replace"), 0)
+        note.sync()
 
 
 def is_io_error(error: BaseException) -> bool:
     """Whether the disk failed: the kernel may have marked pages clean that are not on it."""
     if isinstance(error, sqlite3.Error):
-        return getattr(
-            error, "sqlite_errorcode", 0
-        ) & 0xFF == sqlite3.SQLITE_IOERR and not lacks_index(error)
+        return _primary_code(error) == sqlite3.SQLITE_IOERR and not lacks_index(error)
     return isinstance(error, OSError) and error.errno == errno.EIO
 
 
@@ -103,7 +107,6 @@ def lacks_index(error: BaseException) -> bool:
 
 
 def complete_copy_path(path: Path) -> Path:
-    """Path of the complete copy until it replaces the database."""
     return path.with_name(path.name + ".rescued")
 
 
@@ -115,14 +118,11 @@ def _copy(files: Files, path: Path) -> None:
             if files.identity(_beside(path, suffix)):
                 _copy_bytes(files, _beside(path, suffix), _beside(draft, suffix))
         _apply_log(files, draft)
-        file = files.open(draft)
-        try:
+        with closing(files.open(draft)) as file:
             file.sync()
-        finally:
-            file.close()
     except (sqlite3.Error, OSError):
         # The failed copy must not take room that others need.
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             _remove(files, draft)
         raise
     files.rename(draft, complete_copy_path(path))
@@ -135,11 +135,10 @@ def _remove(files: Files, draft: Path) -> None:
 
 
 def _copy_bytes(files: Files, source: Path, target: Path) -> None:
-    with contextlib.ExitStack() as undo:
-        reading = files.open(source)
-        undo.callback(reading.close)
-        writing = files.open(target, create=True)
-        undo.callback(writing.close)
+    with (
+        closing(files.open(source)) as reading,
+        closing(files.open(target, create=True)) as writing,
+    ):
         offset = 0
         while chunk := reading.read(_CHUNK, offset):
             writing.write(chunk, offset)
@@ -153,10 +152,7 @@ def _apply_log(files: Files, draft: Path) -> None:
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         (found,) = connection.execute("PRAGMA quick_check(1)").fetchone()
     except sqlite3.DatabaseError as error:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF not in (
-            sqlite3.SQLITE_CORRUPT,
-            sqlite3.SQLITE_NOTADB,
-        ):
+        if _primary_code(error) not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             raise
         raise CopyError(str(error)) from error
     finally:
@@ -165,9 +161,118 @@ def _apply_log(files: Files, draft: Path) -> None:
         raise CopyError(f"the copy is damaged: {found}" if found != "ok" else "the copy is in use")
 
 
+def _primary_code(error: sqlite3.Error) -> int:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
 def _note(path: Path) -> Path:
     return _beside(path, ".failed")
 
 
 def _beside(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
+
+
+class ReservedSpace:
+    """Disk space reserved beside a database, to finish open transactions when the disk is full.
+
+    New work may begin only while the space is `held`. It is released when the disk fills up, and
+    reserved again once there is room for all of it. A `size` of 0 reserves nothing.
+    """
+
+    def __init__(self, files: Files, path: Path, size: int) -> None:
+        self._files, self._size = files, size
+        self._path = path.with_name(path.name + ".ballast")
+        self._due_ms = 0
+        self.held = self._reserve()
+
+    def release(self, error: BaseException) -> bool:
+        """Release the space because of this error; returns False where it was released before."""
+        if not self.held or not self._size:
+            return False
+        self.held = False
+        self._due_ms = 0
+        self._files.remove(self._path)
+        log_event(
+            "disk_full",
+            level="ERROR",
+            code=ErrorCode.DISK_FULL,
+            message=f"{self._path}: released; nothing new begins until there is room ({error})",
+        )
+        return True
+
+    def is_due(self, now_ms: int) -> bool:
+        """Whether to try to reserve it again: once a second, but not right after its release."""
+        if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
+            return False
+        first, self._due_ms = not self._due_ms, now_ms + REFILL_EVERY_MS
+        return not first
+
+    def refill(self) -> bool:
+        self.held = self._reserve()
+        if self.held:
+            log_event(
+                "room_again", message=f"{self._path}: reserved again, new transactions are admitted"
+            )
+        return self.held
+
+    def _reserve(self) -> bool:
+        """Allocate the file, also where it exists: a copied data directory may lack its blocks."""
+        if not self._size:
+            return True
+        file = self._files.open(self._path, create=not self._files.identity(self._path))
+        try:
+            file.allocate(self._size)
+        except OSError as error:
+            if error.errno not in _NO_ROOM:
+                raise
+        else:
+            return True
+        finally:
+            file.close()
+        self._files.remove(self._path)
+        return False
+
+
+def is_full(error: BaseException) -> bool:
+    """Whether the disk has no room: nothing was stored, and no page was wrongly marked clean."""
+    if isinstance(error, sqlite3.Error):
+        return _primary_code(error) == sqlite3.SQLITE_FULL
+    return isinstance(error, OSError) and error.errno in _NO_ROOM
+
+
+def name_cause(files: Files, path: Path, error: BaseException) -> bool:
+    """Turn a failed write's error into SQLITE_FULL if the cause was a lack of space.
+
+    SQLite reports a full disk only for ENOSPC; an exhausted quota or a file size limit looks like
+    any failed write. A trial write tells them apart. Returns False if the trial succeeds: the disk
+    was full only briefly, or just one file is broken.
+    """
+    if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_IOERR_WRITE:
+        return True
+    try:
+        _try_write(files, path)
+    except OSError as found:
+        if found.errno in _NO_ROOM:
+            assert isinstance(error, sqlite3.Error)
+            error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
+            error.args = (f"database or disk is full: {os.strerror(found.errno)}",)
+        return True
+    return False
+
+
+def _try_write(files: Files, path: Path) -> None:
+    """Write a scratch file beside the database, to get the errno that SQLite does not report."""
+    sizes = [
+        files.size(one) for one in (path, path.with_name(path.name + "-wal")) if files.identity(one)
+    ]
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    if resource.RLIM_INFINITY != limit < max(sizes, default=0) + _TRIED_BYTES:
+        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+    scratch = path.with_name(path.name + ".try")
+    try:
+        with closing(files.open(scratch, create=True)) as file:
+            file.write(bytes(_TRIED_BYTES), 0)
+    finally:
+        with suppress(OSError):
+            files.remove(scratch)

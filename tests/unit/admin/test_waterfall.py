@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
+from raytx.orchestrator.admin.number_text import format_duration
 from raytx.orchestrator.admin.timeline import (
     Phase,
     Scale,
@@ -16,10 +17,9 @@ from raytx.orchestrator.admin.timeline import (
     StepView,
     Timeline,
     TimelineEvent,
-    Waterfall,
-    format_duration,
     lanes,
 )
+from raytx.orchestrator.cli.show import Waterfall
 from raytx.orchestrator.core.records import Parked
 
 BEGAN = 1_700_000_000_000

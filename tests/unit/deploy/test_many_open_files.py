@@ -13,9 +13,10 @@ import pytest
 
 from raytx import connect
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.deploy import attachment, supervisor
-from raytx.orchestrator.deploy.fork_server import ForkServer
+from raytx.orchestrator.deploy import attachment
 from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.orchestrator.deploy.supervisor import __main__ as supervisor
+from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, identify
 from unit.deploy.small_deployment import SmallDeployment, in_a_process
 from unit.deploy.test_fork_server import server, start_worker  # noqa: F401 - a fixture
@@ -68,6 +69,8 @@ def test_a_program_waits_for_the_end_of_its_deployment(
     small = SmallDeployment(tmp_path / "data", owner=identify(child.pid))
     small.stop()
     # The process ends once the program has seen that it runs
-    monkeypatch.setattr(attachment, "is_alive", lambda _: child.kill() or True)
+    monkeypatch.setattr(
+        "raytx.orchestrator.storage.processes.is_alive", lambda _: child.kill() or True
+    )
     attachment.Deployment(small.directory, small.record, shop).wait_for_end()
     assert child.poll() is not None

@@ -1,0 +1,305 @@
+"""The checker's input: the services' databases, and the log's transactions in record order.
+
+The log is read as an independent oracle: from its records, without its index or its verification.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol, runtime_checkable
+
+import msgspec
+
+from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.orchestrator.core.ids import epoch_of, oldest_id, partition_of, partition_of_key
+from raytx.orchestrator.core.records import (
+    Act,
+    Begun,
+    CancelledKey,
+    Decided,
+    Decision,
+    Ended,
+    Parked,
+    Resolved,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
+
+
+class LogView(Protocol):
+    """The part of the transaction log that the checker reads; `LogReader` fits."""
+
+    @property
+    def watermark_ms(self) -> int:
+        """Return the Unix ms before which ended transactions may have been purged."""
+
+    def records(self) -> Iterator[StoredRecord]:
+        """Yield all records in the order in which they became durable."""
+
+    def epochs(self) -> dict[int, int]:
+        """Return the current epoch by partition."""
+
+
+@runtime_checkable
+class LedgerView(Protocol):
+    """The part of a service's database that the checker reads; `StoreReader` fits."""
+
+    def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
+        """Yield all rows, or those of one transaction, in id order."""
+
+    def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
+        """Yield the rows of some transactions."""
+
+    def state(self) -> Mapping[str, Any]:
+        """Return all keys and values."""
+
+    def epochs(self) -> dict[int, int]:
+        """Return the highest epoch seen by partition."""
+
+    def purged(self) -> bool:
+        """Return whether old rows were purged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stores:
+    """Snapshots of all stores. The log's is the newest, so it has every ledger row's transaction.
+
+    `settled_sequence` is the log's last record before the ledgers were opened; they may not show
+    transactions that ended later.
+    """
+
+    log: LogView
+    ledgers: Mapping[str, LedgerView]
+    settled_sequence: int = sys.maxsize
+
+
+@contextmanager
+def open_stores(data_dir: Path, app: App) -> Iterator[Stores]:
+    """Open the stores of a data directory read-only.
+
+    Transactions that end while the stores are opened count as open.
+
+    Raises:
+        DefiniteError: E_STORE_REFUSED when one cannot be read; E_CONFIG when a service's reader
+            shows no state.
+    """
+    place = place_at(data_dir)
+    with ExitStack() as stack:
+        with closing(LogReader(place.read_log())) as earlier:
+            settled_sequence = earlier.last_record
+        ledgers: dict[str, LedgerView] = {}
+        for name, service in app.by_service.items():
+            reader = stack.enter_context(closing(service.reader(place.read_service(name))))
+            if not isinstance(reader, LedgerView):
+                raise DefiniteError(
+                    ErrorCode.CONFIG,
+                    f"service {name!r}: its reader shows no state, so it cannot be checked",
+                )
+            ledgers[name] = reader
+        log = stack.enter_context(closing(LogReader(place.read_log())))
+        yield Stores(log, ledgers, settled_sequence)
+
+
+OnDecided = Callable[[Begun, Decision], None]
+
+
+class Logged(msgspec.Struct, gc=False):
+    """One transaction by its records; times are the log's own, Unix ms, 0: not yet."""
+
+    transaction: str
+    key: str
+    saga: str
+    business_key: str
+    begun_ms: int
+    decision: Decision | None = None
+    decided_ms: int = 0
+    ended_ms: int = 0
+    parked: bool = False
+    # Steps that an operator has resolved, and that no ledger confirms yet
+    resolved: frozenset[str] = frozenset()
+    # Whether it ended while the stores were being opened
+    moving: bool = False
+
+    @property
+    def committed(self) -> bool:
+        return self.decision is Decision.COMMIT
+
+    @property
+    def aborted(self) -> bool:
+        return self.decision is Decision.ABORT
+
+    def __str__(self) -> str:
+        if self.decision is None:
+            return "PREPARING"
+        if self.committed:
+            return "COMMITTED" if self.ended_ms else "COMMITTING"
+        return "ABORTED" if self.ended_ms else "ABORTING"
+
+
+class Transactions:
+    """The transactions of a log.
+
+    Attributes:
+        by_id: transactions in the order in which they began.
+        by_key: the transaction that each key was bound to first.
+        open: inputs of those that have not ended, or ended while the stores were being opened.
+        whole: whether the log starts with its first record, so that nothing was purged.
+    """
+
+    def __init__(self) -> None:
+        self.by_id: dict[str, Logged] = {}
+        self.by_key: dict[str, Logged] = {}
+        self.open: dict[str, Begun] = {}
+        self.whole = True
+
+
+def read_log(stores: Stores, report: CheckReport, on_decided: OnDecided) -> Transactions:
+    """Return all transactions of a log, checking M, D, X and F on the way.
+
+    `on_decided` gets each Begun record with its decision, in the order of the decisions.
+    """
+    reading = _Reading(stores, report, on_decided)
+    for stored in stores.log.records():
+        reading.take(stored)
+    report.counts["transactions"] = len(reading.found.by_id)
+    report.counts["records"] = reading.records
+    return reading.found
+
+
+def check_epochs(log: LogView, ledgers: Mapping[str, LedgerView], report: CheckReport) -> None:
+    """Check F: no service has seen an epoch that the log never assigned."""
+    given = log.epochs()
+    for service, ledger in ledgers.items():
+        for partition, epoch in ledger.epochs().items():
+            if epoch > given.get(partition, 0):
+                report.add(
+                    Invariant.FENCED,
+                    service,
+                    f"it has seen epoch {epoch} of partition {partition}, the log assigned at most "
+                    f"{given.get(partition, 0)}",
+                )
+
+
+class _Reading:
+    def __init__(self, stores: Stores, report: CheckReport, on_decided: OnDecided) -> None:
+        log = stores.log
+        self._settled_sequence = stores.settled_sequence
+        self.found = Transactions()
+        self.records = 0
+        self._report, self._on_decided = report, on_decided
+        self._given = log.epochs()
+        self._highest: dict[int, int] = {}
+        self._purged_below = oldest_id(log.watermark_ms)
+        self._undecided: dict[str, Begun] = {}
+        self._sagas: dict[str, str] = {}
+
+    def take(self, stored: StoredRecord) -> None:
+        if not self.records and stored.sequence != 1:
+            self.found.whole = False
+        self.records += 1
+        record = stored.record
+        if isinstance(record, Begun):
+            self._begun(record, stored)
+            return
+        known = self.found.by_id.get(record.transaction)
+        if known is None:
+            if record.transaction >= self._purged_below:
+                self._illegal(record.transaction, stored, "its transaction never began")
+        elif known.ended_ms and not (known.resolved and isinstance(record, (Parked, Act))):
+            self._illegal(record.transaction, stored, "its transaction has ended already")
+        elif isinstance(record, Decided):
+            self._decided(known, record, stored)
+        elif isinstance(record, Ended):
+            self._ended(known, stored)
+        elif isinstance(record, (Parked, Resolved)):
+            self._parked(known, record, stored)
+        elif isinstance(record, CancelledKey):
+            self._illegal(
+                record.transaction,
+                stored,
+                "it must be stored as the records that it stands for, never as itself",
+            )
+
+    def _begun(self, record: Begun, stored: StoredRecord) -> None:
+        transaction = record.transaction
+        if transaction in self.found.by_id:
+            self._illegal(transaction, stored, "its transaction began already")
+            return
+        self._check_identity(record)
+        # Share equal texts, which saves memory
+        saga = self._sagas.setdefault(record.saga, record.saga)
+        business_key = record.key if record.business_key == record.key else record.business_key
+        logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
+        other = self.found.by_key.setdefault(record.key, logged)
+        if other is not logged:
+            text = f"key {record.key!r} is bound to {other.transaction} and to {transaction}"
+            self._report.add(Invariant.EXACTLY_ONCE, record.key, text)
+        self.found.by_id[transaction] = logged
+        self.found.open[transaction] = self._undecided[transaction] = record
+
+    def _check_identity(self, record: Begun) -> None:
+        transaction = record.transaction
+        partition, epoch = partition_of(transaction), epoch_of(transaction)
+        if partition != partition_of_key(record.key):
+            self._report.add(
+                Invariant.FENCED,
+                transaction,
+                f"it is of partition {partition}, but its key of {partition_of_key(record.key)}",
+            )
+        highest = self._highest.get(partition, 0)
+        if epoch < highest:
+            text = (
+                f"it began in epoch {epoch} of partition {partition} after one in epoch {highest}"
+            )
+            self._report.add(Invariant.FENCED, transaction, text, weight=highest - epoch)
+        if epoch > self._given.get(partition, 0):
+            text = (
+                f"it began in epoch {epoch} of partition {partition}, which the log never assigned"
+            )
+            self._report.add(Invariant.FENCED, transaction, text)
+        self._highest[partition] = max(highest, epoch)
+
+    def _decided(self, known: Logged, record: Decided, stored: StoredRecord) -> None:
+        if known.decision is not None:
+            text = (
+                f"record {stored.sequence} decides {record.decision.name}, "
+                f"but {known.decision.name} was decided before"
+            )
+            self._report.add(Invariant.DECIDED, known.transaction, text)
+            return
+        known.decision, known.decided_ms = record.decision, stored.at_ms
+        self._on_decided(self._undecided.pop(known.transaction), record.decision)
+
+    def _parked(self, known: Logged, record: Parked | Resolved, stored: StoredRecord) -> None:
+        """Apply an operator's record, which may only confirm the decision."""
+        if isinstance(record, Parked):
+            if not record.is_wait:
+                known.parked = bool(record.code)
+                known.resolved -= {record.step}
+            return
+        if record.decision is not known.decision:
+            self._illegal(
+                known.transaction,
+                stored,
+                f"it says {record.decision.name}, but its transaction is {known}",
+            )
+        known.parked = False
+        known.resolved |= {record.step}
+
+    def _ended(self, known: Logged, stored: StoredRecord) -> None:
+        if known.decision is None:
+            self._illegal(known.transaction, stored, "it ends before a decision")
+        known.ended_ms, known.moving = stored.at_ms, stored.sequence > self._settled_sequence
+        if not known.moving:
+            self.found.open.pop(known.transaction, None)
+
+    def _illegal(self, transaction: str, stored: StoredRecord, text: str) -> None:
+        kind = type(stored.record).__name__
+        self._report.add(Invariant.LEGAL, transaction, f"record {stored.sequence} ({kind}): {text}")

@@ -1,0 +1,146 @@
+"""Resolves the arguments of `connect`: the app's import path and the data directory."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from types import ModuleType
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.url import is_url
+
+MAIN = "__main__"
+_REMEDY = (
+    "write services and sagas into a file of their own, say shop.py (in a notebook with "
+    '%%writefile shop.py), and then connect(..., app="shop:app")'
+)
+
+
+def named_app(app: str | App | None) -> tuple[str | None, App | None]:
+    """Return the import path of an app, and the app itself where this program has imported it.
+
+    Args:
+        app: `package.module:attribute`, or the app; it may be defined in the script that runs.
+
+    Raises:
+        DefiniteError: E_CONFIG: no other process could import it, with what to write instead.
+    """
+    if app is None:
+        return None, None
+    if isinstance(app, App):
+        return _path_of(app), app
+    if not isinstance(app, str):
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            "app: must be an App or a string such as 'package.module:attribute', not "
+            f"{type(app).__name__}",
+        )
+    module, _, attribute = app.partition(":")
+    main = sys.modules[MAIN]
+    if module not in (MAIN, _name_of(main)):
+        return app, None
+    found = getattr(main, attribute, None)
+    # The script has not defined it yet, or never will: importing it will show
+    if not isinstance(found, App):
+        return f"{_importable(main)}:{attribute}", None
+    return f"{_importable(main)}:{attribute}", found
+
+
+def named_directory(data: str | Path) -> Path:
+    """Return the absolute path of a data directory, or of a URL's directory on this machine.
+
+    A Ray worker runs where its cluster was started. There a relative path would name another, empty
+    directory than the same path in the driver.
+
+    Raises:
+        DefiniteError: E_DATA_DIR: the driver's directory is unknown here.
+    """
+    if is_url(data):
+        return place_at(data).path
+    path = Path(data).expanduser()
+    if path.is_absolute() or not _is_ray_worker():
+        return path.absolute()
+    directory = _drivers_directory()
+    if directory is None or not directory.is_dir():
+        raise DefiniteError(
+            ErrorCode.DATA_DIR,
+            f"data directory {path}: a Ray task or actor does not run in its driver's directory: "
+            f"pass the absolute path, in the driver str(Path({str(path)!r}).absolute())",
+        )
+    return directory / path
+
+
+def _is_ray_worker() -> bool:
+    # A worker has imported Ray
+    ray = sys.modules.get("ray")
+    if ray is None or not getattr(ray, "is_initialized", lambda: False)():
+        return False
+    return bool(ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
+
+
+def _drivers_directory() -> Path | None:
+    """Return where the driver connected to Ray.
+
+    It is the last entry that Ray adds to its workers' import path, unless the driver runs in a
+    package.
+    """
+    worker = sys.modules["ray"].get_runtime_context().worker
+    config = worker.core_worker.get_job_config()
+    if (
+        config.runtime_env_info.serialized_runtime_env.find("working_dir") >= 0
+        or not config.py_driver_sys_path
+    ):
+        return None
+    return Path(config.py_driver_sys_path[-1])
+
+
+def _path_of(app: App) -> str:
+    """Return the import path in the module that defines the app; others may have imported it."""
+    candidates = [
+        (module, attribute)
+        for module in list(sys.modules.values())
+        for attribute, value in list(getattr(module, "__dict__", {}).items())
+        if value is app
+    ]
+    if not candidates:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            "app: actors import it by name, but it has none: assign it to a variable at the top "
+            "level of a module",
+        )
+    parts = [
+        *(type(service).__module__ for service in app.services),
+        *(saga.input.__module__ for saga in app.sagas),
+    ]
+    packages = {name.partition(".")[0] for name in parts}
+
+    def likelihood(index: int) -> tuple[bool, bool, int]:
+        name = candidates[index][0].__name__
+        # A module is in sys.modules before the modules that it imports
+        return name != MAIN, name.partition(".")[0] in packages, index
+
+    module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
+    return f"{_importable(module)}:{attribute}"
+
+
+def _importable(module: ModuleType) -> str:
+    if module.__name__ != MAIN:
+        return module.__name__
+    name = _name_of(module)
+    if name is None:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"app: actors cannot import what was typed in or piped into Python: {_REMEDY}",
+        )
+    return name
+
+
+def _name_of(main: ModuleType) -> str | None:
+    """Return the name by which other processes can import the script that runs."""
+    # Started by `python -m`
+    if main.__spec__ is not None:
+        return main.__spec__.name.removesuffix(".__main__")
+    file = getattr(main, "__file__", None)
+    return Path(file).stem if file and Path(file).suffix == ".py" else None

@@ -1,0 +1,506 @@
+"""The supervisor of a deployment in PostgreSQL on a joined Ray cluster; it keeps no state.
+
+The record in the database says what must run. The supervisor with the lease serves the gateway, and
+either adopts the actors that Ray has or begins a new run. Other supervisors stand by. The actors
+outlive their supervisor: only `raytx down` stops the deployment.
+
+Ray terminates a driver that loses its GCS, so the work is done in a restartable child process.
+"""
+
+from __future__ import annotations
+
+import itertools
+import mmap
+import os
+import signal
+import threading
+import time
+import traceback
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import ray
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.code_copy import (
+    CodeCopier,
+    DeployedCode,
+    entries_of,
+    fetch_code,
+    pack_code,
+)
+from raytx.orchestrator.deploy.deploy_check import definitions_of
+from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.record import actor_names
+from raytx.orchestrator.deploy.supervisor.deployment import (
+    Launcher,
+    Supervision,
+    check_own_address,
+    checked_app,
+    new_record,
+    node_of,
+    node_problems,
+    nodes_with,
+    on_head,
+    open_gateway,
+    statuses_of,
+)
+from raytx.orchestrator.deploy.supervisor.ray_head import (
+    Head,
+    cluster_id,
+    find_actor,
+    is_own_node_alive,
+    join,
+    kill_actors,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.import_path import CODE_PATH, import_path
+from raytx.orchestrator.runtime.app import same_app
+from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, stopped
+from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
+from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, PostgresPlace
+from raytx.orchestrator.storage.processes import wait_for_end
+from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Callable
+
+    from raytx.orchestrator.deploy.supervisor.deployment import Launcher
+    from raytx.orchestrator.storage.place import Place
+
+# Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
+_AGAIN, _DONE = 75, 76
+RETRY_S = 1.0
+# Between two polls of the cluster and its actors: Ray has no events for them
+LOOK_S = 1.0
+END_S_MAX = 5.0
+# A new run waits this long for nodes that return, since actors stay where they are placed
+NODES_S_MAX = 5.0
+# An actor waits this long for the database before the nodes are asked whether they reach it
+CUT_OFF_S = 5.0
+STATUS_S = 2.0
+CHECK_S_MAX = 20.0
+
+
+def supervise_cluster(
+    place: Place,
+    options: argparse.Namespace,
+    report: Callable[..., None],
+    failed: Callable[[RaytxError], int],
+) -> int:
+    """Supervise until the deployment is stopped or a signal handler raises; return the exit code.
+
+    `report` sends a message to the starting process; `failed` reports an error and returns its
+    code.
+    """
+    assert isinstance(place, PostgresPlace)
+    # Shared with the children: once one has served or stood by, no error ends the supervisor
+    has_started = mmap.mmap(-1, 1)
+    while True:
+        child = os.fork()
+        if not child:
+            _Supervisor(place, options, report, has_started).run(failed)
+        code = _wait_for_child(child)
+        if code == _DONE:
+            return 0
+        if code != _AGAIN:
+            if not has_started[0]:
+                return max(code, 1)
+            time.sleep(RETRY_S)
+
+
+def _wait_for_child(child: int) -> int:
+    pidfd = os.pidfd_open(child)
+    try:
+        wait_for_end([pidfd])
+    finally:
+        os.kill(child, signal.SIGTERM)
+        # A call to a GCS that is unavailable does not end at a signal
+        if not wait_for_end([pidfd], END_S_MAX):
+            os.kill(child, signal.SIGKILL)
+        os.close(pidfd)
+        _, status = os.waitpid(child, 0)
+    return os.waitstatus_to_exitcode(status)
+
+
+class _Supervisor:
+    """One child process: one connection to Ray, one version of the code, at most one lease."""
+
+    def __init__(
+        self,
+        place: PostgresPlace,
+        options: argparse.Namespace,
+        report: Callable[..., None],
+        has_started: mmap.mmap,
+    ) -> None:
+        self._place, self._options, self._report = place, options, report
+        self._has_started, self._parent = has_started, os.getppid()
+        self._settings = Settings.model_validate_json(options.settings)
+        self._lease = place.lease = Lease(place.url)
+        self._code: DeployedCode
+        self._head: Head
+
+    def run(self, failed: Callable[[RaytxError], int]) -> NoReturn:
+        # Only a signal leaves this value unchanged
+        code = _DONE
+        try:
+            configure_logging("keeper", self._place.path, self._settings.log_level)
+            self._supervise()
+        except RaytxError as error:
+            code = failed(error)
+        except Exception:  # noqa: BLE001 - whatever Ray raises, the next child starts afresh
+            traceback.print_exc()
+            code = 1
+        finally:
+            self._exit(code)
+
+    def _supervise(self) -> None:
+        running = self._wanted(self._read_patiently())
+        self._code = self._choose_code(running)
+        if running is not None and not (self._has_started[0] or self._code.working_dir):
+            # Another installed app must be refused now, not when the other supervisors are gone
+            check_deploy(self._place, running.app, self._code, import_path(), self._progress)
+        entries = entries_of(self._place.path, self._code)
+        os.environ[CODE_PATH] = os.pathsep.join(entries)
+        self._progress(f"joining Ray at {self._options.address}")
+        self._await_head()
+        self._head = join(self._options.address, None, *entries)
+        check_own_address(ray.util.get_node_ip_address())
+        watch = partial(self._watch_head, cluster_id(self._head.address))
+        threading.Thread(target=watch, name="raytx-head", daemon=True).start()
+        if not self._has_started[0]:
+            self._place.create_stores((), self._progress)
+        wanted = self._stand_by()
+        if wanted is not None:
+            self._obey(wanted)
+        self._serve(self._start() if wanted is None else self._resume(wanted))
+
+    def _read_patiently(self) -> DeploymentRecord | None:
+        while self._has_started[0]:
+            with suppress(IndefiniteError):
+                return self._place.running()
+            self._pause(RETRY_S)
+        return self._place.running()
+
+    def _await_head(self) -> None:
+        """After the first start, wait for an unavailable head."""
+        while self._has_started[0]:
+            with suppress(IndefiniteError, ConnectionError):
+                cluster_id(self._options.address)
+                return
+            self._pause(RETRY_S)
+            self._wanted(self._read_patiently())
+
+    def _wanted(self, running: DeploymentRecord | None) -> DeploymentRecord | None:
+        """Return the record of what must run, or None if this supervisor's options decide."""
+        if self._has_started[0]:
+            if running is None or not running.on_cluster:
+                log_event("stopped", status="stopped")
+                self._exit(_DONE)
+        elif running is not None:
+            if not running.on_cluster:
+                raise self._place.in_use(running)
+            refuse_other_options(self._place, running, self._options.app, self._settings)
+        return running
+
+    def _choose_code(self, wanted: DeploymentRecord | None) -> DeployedCode:
+        place, options = self._place, self._options
+        code = fetch_code(place, wanted.code if wanted else options.code)
+        if code is not None and (self._has_started[0] or code.working_dir):
+            return code
+        # Also for a standby, which shows that this machine can import the app
+        copier = CodeCopier(place.path, options.app, import_path(), options.working_dir)
+        with closing(copier):
+            copied = copier.wait()
+        return code if wanted and code else copied
+
+    def _stand_by(self) -> DeploymentRecord | None:
+        """Wait for the lease; returns what has to run."""
+        while True:
+            with suppress(*([IndefiniteError] if self._has_started[0] else [])):
+                state = read_lease(self._place.url)
+                wanted = self._wanted(self._place.running_in(state))
+                if wanted is not None and wanted.code != self._code.digest:
+                    self._copy_of(wanted.code)
+                    self._exit(_AGAIN)
+                if self._lease.try_take(state):
+                    return wanted
+                if wanted is not None and wanted.state == "serving" and self._lease.saw_renewal:
+                    self._note_start(wanted, f"standing by for the supervisor on {wanted.host}")
+            self._check_node()
+            self._pause(POLL_S)
+
+    def _start(self) -> Launcher:
+        """Start a deployment that was stopped; if that fails, it is stopped again."""
+        last = clean_up(self._place) or self._place.record()
+        launcher = self._plan(self._options.app, self._settings)
+        launcher.check_nodes(self._progress)
+        self._place.store_code(self._code.digest, pack_code(self._place.path, self._code))
+        try:
+            self._begin(launcher, last)
+            launcher.await_serving(self._progress)
+        except BaseException:
+            self._stop(launcher.record)
+            raise
+        return launcher
+
+    def _resume(self, wanted: DeploymentRecord) -> Launcher:
+        """Adopt the run that Ray has, or begin a new one."""
+        if wanted.code_before:
+            return self._try_new_code(wanted)
+        launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
+        launcher.record = replace(
+            launcher.record, reload_error=wanted.reload_error, nodes=wanted.nodes
+        )
+        names = actor_names(wanted)
+        is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
+        if wanted.definitions and wanted.definitions.sagas != launcher.definitions.sagas:
+            # The installed app was replaced, and the actors may still run the previous one
+            self._end_run(wanted)
+            self._check(launcher.definitions)
+            is_same = False
+        is_kept = wanted.state == "serving" and any(has_actor(wanted.namespace, n) for n in names)
+        if is_same and is_kept:
+            launcher.record = replace(launcher.record, run=wanted.run, namespace=wanted.namespace)
+            self._place.begin_run(wanted.run)
+        else:
+            until_s = time.monotonic() + NODES_S_MAX
+            while _count_nodes(launcher.settings) < wanted.nodes and time.monotonic() < until_s:
+                self._pause(POLL_S)
+            # Nobody waits for the actors: their nodes may join later
+            self._begin(launcher, wanted)
+        return launcher
+
+    def _try_new_code(self, wanted: DeploymentRecord) -> Launcher:
+        """Begin a run after `raytx reload`; if it does not serve, the old code starts again."""
+        try:
+            self._end_run(wanted)
+            launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
+            launcher.check_nodes(self._progress)
+            launcher.record = replace(launcher.record, code_before=wanted.code_before)
+            self._begin(launcher, wanted)
+            wanted = launcher.record
+            launcher.await_serving(self._progress)
+        except RaytxError as error:
+            log_event("reload_failed", level="WARNING", message=error.message)
+            old = replace(wanted, code=wanted.code_before, code_before="")
+            self._place.write_record(replace(old, reload_error=error.message))
+            self._exit(_AGAIN)
+        return launcher
+
+    def _plan(self, app_path: str, settings: Settings) -> Launcher:
+        app = checked_app(app_path, settings)
+        definitions = definitions_of(app, app_path, self._code.digest)
+        self._check(definitions)
+        manifest = self._place.create_stores(app.by_service, self._progress)
+        supervision = Supervision(stays=True, code=self._code)
+        record = new_record(
+            self._place, manifest.log, app, app_path, settings, supervision=supervision
+        )
+        record = replace(
+            on_head(record, self._head, []), on_cluster=True, nodes=_count_nodes(settings)
+        )
+        return Launcher(self._place, record, app, self._head, definitions)
+
+    def _check(self, new: Definitions) -> None:
+        check_deploy(
+            self._place, new.app, self._code, import_path(), self._progress, definitions=new
+        )
+
+    def _end_run(self, record: DeploymentRecord) -> None:
+        """No transaction can begin afterwards, not even at an actor that is cut off from Ray."""
+        kill_actors(record.namespace, actor_names(record))
+        self._place.end_run(record.services)
+
+    def _begin(self, launcher: Launcher, last: DeploymentRecord | None) -> None:
+        self._place.write_record(launcher.record)
+        self._place.begin_run(launcher.record.run)
+        if last is not None:
+            kill_actors(last.namespace, actor_names(last))
+        launcher.create_all(self._progress)
+
+    def _serve(self, launcher: Launcher) -> NoReturn:
+        gateway = open_gateway(self._place, launcher.record)
+        record = replace(
+            launcher.record,
+            state="serving",
+            gateway=gateway.address,
+            code_before="",
+            definitions=launcher.definitions,
+        )
+        self._place.write_record(record)
+        log_event("serving", status="serving", address=record.address, run=record.run)
+        for text in record.warnings:
+            log_event("exposed", level="WARNING", message=text)
+        self._note_start(record, "the actors outlive this supervisor: `raytx down` stops them")
+        actors = ActorRepair(launcher, lambda: self._lease.is_current)
+        while True:
+            self._pause(LOOK_S)
+            self._obey(record)
+            self._check_node()
+            actors.repair()
+
+    def _obey(self, record: DeploymentRecord) -> None:
+        """Carry out what `raytx down` or `raytx reload` has asked for."""
+        request = self._lease.request
+        if request == STOP:
+            self._stop(record)
+            self._exit(_DONE)
+        if not request:
+            return
+        log_event("reloading", message=f"the deployed code {record.code} is replaced")
+        record = replace(record, state="starting", gateway=None, reload_error="")
+        if self._lease.write(BEGIN_S_MAX, record=record):
+            kill_actors(record.namespace, actor_names(record))
+            try:
+                self._copy_of(request)
+                record = replace(
+                    record, code=request, code_before=record.code_before or record.code
+                )
+            except DefiniteError as error:
+                record = replace(record, reload_error=error.message)
+            self._lease.write(BEGIN_S_MAX, record=record, answered=request)
+        self._exit(_AGAIN)
+
+    def _copy_of(self, digest: str) -> DeployedCode:
+        code = fetch_code(self._place, digest)
+        if code is None:
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"the database lacks the code {digest}: use `raytx down` and `raytx up`",
+            )
+        return code
+
+    def _stop(self, record: DeploymentRecord) -> None:
+        with suppress(IndefiniteError):
+            self._end_run(record)
+        self._place.write_record(stopped(record))
+        log_event("stopped", status="stopped")
+
+    def _watch_head(self, joined: bytes) -> None:
+        """Runs in a thread, since calls to Ray block while its GCS is unavailable."""
+        while not self._lease.is_lost:
+            self._pause(LOOK_S)
+            with suppress(IndefiniteError):
+                if cluster_id(self._head.address) != joined:
+                    log_event(
+                        "head_lost", level="ERROR", message="Ray's new head has none of the actors"
+                    )
+                    self._exit(_AGAIN)
+        log_event("superseded", level="WARNING", message="this supervisor has lost the lease")
+        # A first start that `raytx down` has interrupted must not begin again
+        self._exit(_AGAIN if self._has_started[0] else 1)
+
+    def _check_node(self) -> None:
+        if not is_own_node_alive():
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, "Ray has declared this supervisor's node dead"
+            )
+
+    def _note_start(self, record: DeploymentRecord, remark: str) -> None:
+        if not self._has_started[0]:
+            self._has_started[0] = 1
+            self._progress(remark)
+            self._report(serving=record.namespace)
+
+    def _progress(self, text: str) -> None:
+        self._report(progress=text)
+
+    def _pause(self, seconds: float) -> None:
+        time.sleep(seconds)
+        if os.getppid() != self._parent:
+            self._exit(_DONE)
+
+    def _exit(self, code: int) -> NoReturn:
+        try:
+            self._lease.release(WRITE_S_MAX)
+        finally:
+            # Ray's own shutdown would wait for a lost GCS
+            os._exit(code)
+
+
+def _count_nodes(settings: Settings) -> int:
+    return len(nodes_with(settings.store_resource, settings.shard_resource))
+
+
+def refuse_other_options(
+    place: Place, running: DeploymentRecord, app_path: str, settings: Settings
+) -> None:
+    """Raise E_CONFIG if an additional supervisor asks for another app or other settings."""
+    has = Settings.model_validate(running.settings)
+    other = [] if same_app(app_path, running.app) else ["app"]
+    # Simulated failures are no default of a later start
+    other += [
+        name
+        for name, value in settings
+        if value != getattr(has, name) and (value or name != "faults")
+    ]
+    if other:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"{', '.join(other)}: the deployment on {place.data} runs with another value: leave "
+            "the option out to add a supervisor, or run `raytx down` first",
+        )
+
+
+class ActorRepair:
+    """Replaces dead actors and moves those cut off from the database, which Ray does not do.
+
+    `may_act` returns whether this supervisor reaches the database and still has the lease.
+    """
+
+    def __init__(self, launcher: Launcher, may_act: Callable[[], bool]) -> None:
+        self._launcher, self._record, self._may_act = launcher, launcher.record, may_act
+        self._waiting_since_s: dict[str, float] = {}
+        # The node that was chosen for an actor that moves
+        self._targets: dict[str, str] = {}
+
+    def repair(self) -> None:
+        statuses = statuses_of(self._record, STATUS_S) if self._may_act() else []
+        now_s = time.monotonic()
+        self._waiting_since_s = {
+            one["name"]: self._waiting_since_s.get(one["name"], now_s)
+            for one in statuses
+            if _waits_for_database(one)
+        }
+        if any(now_s - since_s >= CUT_OFF_S for since_s in self._waiting_since_s.values()):
+            self._move(list(self._waiting_since_s))
+            self._waiting_since_s.clear()
+        for name in actor_names(self._record):
+            if not has_actor(self._record.namespace, name) and self._may_act():
+                # The name of an actor that was just killed may still be taken
+                with suppress(ValueError):
+                    self._launcher.create(name, self._targets.get(name, ""))
+                    log_event("actor_replaced", level="WARNING", service=name)
+
+    def _move(self, names: list[str]) -> None:
+        """Move actors whose node cannot log in while another can; a slow server moves none."""
+        nodes = nodes_with(self._launcher.settings.store_resource)
+        problems = node_problems(self._launcher.place.data, "", nodes, nodes, CHECK_S_MAX)
+        healthy = [node for node, problem in problems.items() if not problem]
+        for name, target in zip(names, itertools.cycle(healthy)):
+            problem = problems.get(node_of(self._record.namespace, name))
+            if problem and self._may_act():
+                log_event(
+                    "actor_moved", level="WARNING", service=name, message=f"its node {problem}"
+                )
+                self._targets[name] = target
+                kill_actors(self._record.namespace, [name])
+
+
+def has_actor(namespace: str, name: str) -> bool:
+    """Return whether Ray runs an actor, or is going to start it again."""
+    try:
+        find_actor(namespace, name)
+    except IndefiniteError:
+        return False
+    return True
+
+
+def _waits_for_database(status: dict[str, Any]) -> bool:
+    is_opening = status["state"] == "recovering" and "waiting_for" in status
+    return bool(status["detail"] if is_opening else status.get("waiting_for"))

@@ -1,0 +1,700 @@
+"""Runs a deployment on Ray: checks the nodes, then starts, monitors and stops its actors.
+
+Only this file sets actor options.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import socket
+import time
+import uuid
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+import msgspec
+import ray
+from msgspec.structs import replace
+from ray.exceptions import GetTimeoutError, RayActorError, RayError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
+from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.deploy_check import definitions_of, stored_definitions
+from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
+from raytx.orchestrator.deploy.supervisor.ray_head import (
+    Head,
+    abandon,
+    exposure_warnings,
+    find_actor,
+    first_line,
+    join,
+    keep_warm_workers,
+    kill_actors,
+    leave,
+    open_head,
+    own_address,
+    own_processes,
+    scrape_nodes,
+    server_pids,
+    start_dashboard,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
+from raytx.orchestrator.rpc.gateway import Gateway
+from raytx.orchestrator.rpc.ray_calls import RayTransport
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.input_shape import shape_of
+from raytx.orchestrator.runtime.participant import (
+    NOT_ON_A_DIRECTORY,
+    ParticipantSpec,
+    refuse_own_tables,
+)
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    Definitions,
+    DeploymentRecord,
+    DirectoryLock,
+    Place,
+    starting_again,
+    stopped,
+)
+from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.storage.sqlite.file_system import check_nodes
+from raytx.orchestrator.telemetry.tracer import check_tracing
+from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
+from raytx.orchestrator.transaction_log.names import check_faults
+from raytx.orchestrator.user_code import describe_failure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from raytx.orchestrator.deploy.code_copy import DeployedCode
+
+# Between two status calls to an actor that starts: Ray has no event for it
+_POLL_S = 0.05
+# Calls of `exchange` wait inside an actor, so it needs many at a time
+_CONCURRENCY = 10_000
+# The share that an actor takes of a node's resource: it names the node and limits nothing
+_RESOURCE_SHARE = 0.001
+# Ray places an actor that asks for no resource at random, whatever its strategy
+_SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
+_T = TypeVar("_T")
+# An entry of `ray.nodes()`
+Node = dict[str, Any]
+
+
+class Supervision(NamedTuple):
+    """How a supervisor runs its deployment.
+
+    `stays` keeps it running without users (`raytx up`). `code` is the copy that this process
+    imports from, or None for the original files. `reload_error` says why the last reload failed.
+    See `Gateway` for `unused` and `Place.hold` for `must_stop`.
+    """
+
+    stays: bool = False
+    unused: Callable[[], None] | None = None
+    code: DeployedCode | None = None
+    reload_error: str = ""
+    must_stop: Callable[[], None] = lambda: None
+
+
+_IN_THIS_PROGRAM = Supervision()
+
+
+class HostedDeployment:
+    """The deployment that this process runs, on the Ray cluster to which it is connected."""
+
+    def __init__(
+        self, place: Place, record: DeploymentRecord, app: App, lock: DirectoryLock
+    ) -> None:
+        self.record, self.app, self.settings = record, app, Settings.model_validate(record.settings)
+        self._place = place
+        self._lock: DirectoryLock | None = lock
+        self._gateway: Gateway | None = None
+
+    def __repr__(self) -> str:
+        data = self._place.data
+        return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
+
+    def serve(self, definitions: Definitions, unused: Callable[[], None] | None = None) -> None:
+        """Open the gateway, and publish its address together with the app's definitions."""
+        self._gateway = open_gateway(self._place, self.record, unused)
+        self._write(
+            state="serving",
+            processes=own_processes(),
+            servers=server_pids(),
+            gateway=self._gateway.address,
+            definitions=definitions,
+        )
+
+    def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
+        return statuses_of(self.record, timeout_s)
+
+    def stop(self, *, again: bool = False) -> None:
+        """Stop the deployment; `again` means that this process restarts it at once. Idempotent."""
+        if self._lock is None:
+            return
+        atexit.unregister(self.stop)
+        lock, self._lock = self._lock, None
+        try:
+            self._write(state="stopping", gateway=None)
+            if self._gateway is not None:
+                self._gateway.close()
+            kill_actors(self.record.namespace, actor_names(self.record))
+            leave()
+            self._place.write_record(starting_again(self.record) if again else stopped(self.record))
+        finally:
+            if not again:
+                self._place.release()
+            lock.release()
+
+    def start_dashboard(self) -> None:
+        """Start the dashboard, if any; on E_UNREACHABLE the deployment serves without it."""
+        if self.record.dashboard:
+            dashboard = self.record.dashboard
+            try:
+                start_dashboard()
+            except IndefiniteError:
+                dashboard = ""
+                raise
+            finally:
+                self._write(dashboard=dashboard, processes=own_processes())
+
+    def abandon(self) -> None:
+        """Kill a private head that lost a server; this process must then re-execute itself."""
+        atexit.unregister(self.stop)
+        abandon()
+        self._place.write_record(starting_again(self.record))
+        if self._lock is not None:
+            self._lock.release()
+
+    def _write(self, **changes: Any) -> None:
+        self.record = replace(self.record, **changes)
+        self._place.write_record(self.record)
+
+
+def start_deployment(
+    data_dir: Path | str,
+    app_path: str,
+    settings: Settings | None = None,
+    *,
+    lock: DirectoryLock | None = None,
+    address: str | None = None,
+    dashboard: bool = False,
+    supervision: Supervision = _IN_THIS_PROGRAM,
+    progress: Callable[[str], None] = lambda _: None,
+) -> HostedDeployment:
+    """Run a deployment for as long as this process lives, creating its databases if needed.
+
+    `settings` default to those of the last start, without simulated failures. If the caller passes
+    the directory's `lock`, it keeps it when the start fails. Without the `address` of a cluster
+    that includes this machine, a private head is started. `dashboard` only reserves an address for
+    `start_dashboard`. After an error, nothing is left running.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
+        IndefiniteError: E_UNREACHABLE if Ray or an actor did not start.
+    """
+    place = place_at(data_dir)
+    app = checked_app(app_path, settings)
+    code = supervision.code
+    warnings = [*_prepare(place, app), *(code.warnings if code else [])]
+    definitions = definitions_of(app, app_path, code.digest if code else "")
+    check = partial(
+        check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
+    )
+    with contextlib.ExitStack() as undo:
+        if lock is None:
+            lock = place.lock()
+            undo.callback(lock.release)
+        place.hold(supervision.must_stop)
+        undo.callback(place.release)
+        check()
+        last = clean_up(place)
+        manifest = place.create_stores(app.by_service, progress)
+        settings = settings or make_settings(**place.settings())
+        record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
+        place.begin_run(record.run)
+        place.write_record(record)
+        undo.callback(place.write_record, stopped(record))
+        progress("starting Ray" if address is None else f"joining Ray at {address}")
+        head = (
+            join(address, None) if address else _open_head(place, record, app, dashboard=dashboard)
+        )
+        undo.callback(leave)
+        launcher = Launcher(place, record, app, head, definitions)
+        launcher.check_nodes(progress)
+        place.write_record(record := on_head(record, head, warnings))
+        _remove_last_run(last, check)
+        undo.callback(kill_actors, record.namespace, actor_names(record))
+        deployment = HostedDeployment(place, record, app, lock)
+        launcher.create_all(progress)
+        launcher.await_serving(progress)
+        keep_warm_workers()
+        deployment.serve(definitions, supervision.unused)
+        undo.pop_all()
+    atexit.register(deployment.stop)
+    return deployment
+
+
+def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -> None:
+    if last is not None and not last.own_head:
+        kill_actors(last.namespace, actor_names(last))
+    if last is not None and last.address:
+        # The actors of a killed supervisor could begin transactions until now
+        check()
+
+
+def _prepare(place: Place, app: App) -> list[str]:
+    """Refuse a data location where the app cannot run, or prepare it and return warnings."""
+    if not place.is_shared:
+        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
+    warnings = place.check_location()
+    place.prepare()
+    return warnings
+
+
+def checked_app(app_path: str, settings: Settings | None) -> App:
+    """Import an app and check its settings, and those that name its services (E_CONFIG)."""
+    app = load_app(app_path)
+    for service in app.services:
+        service.check_settings()
+    check_faults(settings.faults if settings else (), app)
+    return app
+
+
+def open_gateway(
+    place: Place, record: DeploymentRecord, unused: Callable[[], None] | None = None
+) -> Gateway:
+    """Open the gateway of a run, for other machines too where they can reach the actors."""
+    return Gateway(
+        partial(RayTransport, record.namespace),
+        partial(statuses_of, record),
+        scrape_nodes,
+        unused,
+        for_any_host=place.is_shared and not record.own_head,
+    )
+
+
+def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[dict[str, Any]]:
+    names, handles = actor_names(record), {}
+    for name in names:
+        with contextlib.suppress(IndefiniteError):
+            handles[name] = find_actor(record.namespace, name)
+    found = dict(_ask(handles, timeout_s))
+    return [found.get(name) or unreachable(name, "") for name in names]
+
+
+def node_of(namespace: str, name: str) -> str:
+    """Return the id of an actor's node; "" if the actor does not answer."""
+    try:
+        call = find_actor(namespace, name).__ray_call__
+        asked = call.remote(lambda _: ray.get_runtime_context().get_node_id())
+        return str(ray.get(asked, timeout=STATUS_S))
+    except (IndefiniteError, RayError):
+        return ""
+
+
+def node_problems(
+    data: str,
+    app_path: str,
+    nodes: list[Node],
+    store_nodes: list[Node],
+    timeout_s: float = START_S_MAX,
+    **options: Any,
+) -> dict[str, str]:
+    check = partial(problem_of_this_node, data, app_path, [one["NodeID"] for one in store_nodes])
+    return {
+        node: f"cannot run raytx ({_last_line(answer)}): install the same version on every node"
+        if isinstance(answer, RayError)
+        else answer
+        for node, answer in run_on_nodes(check, nodes, timeout_s, **options).items()
+    }
+
+
+def run_on_nodes(
+    work: Callable[[], _T], nodes: list[Node], timeout_s: float, **options: Any
+) -> dict[str, _T | RayError]:
+    """Call a function on some nodes at once; returns its results or errors by their ids."""
+    task = ray.remote(lambda: work())  # noqa: PLW0108 - Ray takes only plain functions
+    asked = {
+        node["NodeID"]: task.options(
+            num_cpus=0,
+            max_retries=0,
+            scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False),
+            **options,
+        ).remote()
+        for node in nodes
+    }
+    end_s, found = time.monotonic() + timeout_s, dict[str, _T | RayError]()
+    for node, answer in asked.items():
+        try:
+            found[node] = ray.get(answer, timeout=max(end_s - time.monotonic(), 0))
+        except RayError as error:
+            found[node] = error
+    return found
+
+
+def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: bool) -> Head:
+    classes = (service.actor_class() for service in app.services)
+    modules = [__name__, record.app.partition(":")[0], *(found.__module__ for found in classes)]
+    # The fork server imports these once for all workers
+    preload = [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
+    entries = [*code_path(), *record.app_path]
+    return open_head(
+        place.token_path, entries, dashboard=dashboard, preload=preload, app_path=record.app
+    )
+
+
+def new_record(
+    place: Place,
+    log_uuid: str,
+    app: App,
+    app_path: str,
+    settings: Settings,
+    *,
+    supervision: Supervision,
+) -> DeploymentRecord:
+    """Return the record of a new run; raises E_CONFIG where its tracing cannot be loaded."""
+    check_tracing(settings.tracing)
+    run = uuid.uuid4().hex[:12]
+    return DeploymentRecord(
+        schema=DIRECTORY_SCHEMA,
+        protocol=PROTOCOL_VERSION,
+        state="starting",
+        namespace=f"raytx-{log_uuid[:8]}-{run}",
+        run=run,
+        app=app_path,
+        app_path=import_path(),
+        settings=settings.model_dump(mode="json"),
+        owner=this_process(),
+        host=os.uname().nodename,
+        keeper=supervision.stays,
+        code=supervision.code.digest if supervision.code else "",
+        reload_error=supervision.reload_error,
+        services=[service.name for service in app.services],
+        shards=settings.shards,
+        input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
+        # Until the new run serves
+        definitions=stored_definitions(place),
+    )
+
+
+def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> DeploymentRecord:
+    return replace(
+        record,
+        address=head.address,
+        own_head=head.own,
+        dashboard=head.dashboard,
+        temp_dir=str(head.temp_dir or ""),
+        token_path=str(head.token_path or ""),
+        warnings=[*warnings, *exposure_warnings(head.address)],
+    )
+
+
+class _Launch(NamedTuple):
+    name: str
+    actor_class: type
+    spec: msgspec.Struct
+
+
+class Launcher:
+    """Creates the actors of a run."""
+
+    def __init__(
+        self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
+    ) -> None:
+        self.place, self.record, self._app, self._head = place, record, app, head
+        self.definitions = definitions
+        self.settings = Settings.model_validate(record.settings)
+        self._handles: dict[str, Any] = {}
+
+    def check_nodes(self, progress: Callable[[str], None]) -> None:
+        """Raise E_CONFIG or E_DATA_DIR if a node that may get an actor cannot run it."""
+        stores, shards = self.settings.store_resource, self.settings.shard_resource
+        if self._head.own:
+            return
+        if not self.place.is_shared:
+            if stores:
+                hosts = [node["NodeManagerHostname"] for node in nodes_with(stores)]
+                check_nodes(self.place.path, stores, hosts)
+            return
+        for name, resource in (("store_resource", stores), ("shard_resource", shards)):
+            if not nodes_with(resource):
+                raise DefiniteError(
+                    ErrorCode.CONFIG,
+                    f"{name}: no node has {resource!r}: give it to some (`ray start --resources`)",
+                )
+        nodes = nodes_with(stores, shards)
+        progress(f"checking code and database on {len(nodes)} nodes")
+        problems = node_problems(
+            self.place.data, self.record.app, nodes, nodes_with(stores), **self._environment()
+        )
+        if text := describe_problems(problems):
+            raise DefiniteError(ErrorCode.CONFIG, text)
+
+    def create_all(self, progress: Callable[[str], None]) -> None:
+        for name in actor_names(self.record):
+            self.create(name)
+        progress(f"starting {len(self._handles)} actors")
+
+    def create(self, name: str, node: str = "") -> None:
+        """Create an actor, preferably on the given node; raises ValueError if it exists."""
+        launch = next(one for one in self._launches() if one.name == name)
+        options: dict[str, Any] = {
+            "name": name,
+            "namespace": self.record.namespace,
+            "lifetime": "detached",
+            "max_restarts": -1,
+            "max_task_retries": 0,
+            "num_cpus": 0,
+            "enable_task_events": False,
+            "max_concurrency": _CONCURRENCY,
+            **self._environment(),
+            **_placement(launch, self.settings, self._head, is_shared=self.place.is_shared),
+        }
+        if node:
+            options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node, soft=True)
+        self._handles[name] = ray.remote(launch.actor_class).options(**options).remote(launch.spec)
+
+    def await_serving(self, progress: Callable[[str], None]) -> None:
+        """Wait until the actors that were created serve.
+
+        Raises:
+            DefiniteError: E_CONFIG: the app fails in an actor; E_STORE_REFUSED.
+            IndefiniteError: E_UNREACHABLE.
+        """
+        probe = answer = None
+        try:
+            for is_silent in _await_serving(self._handles, progress):
+                if probe is None and is_silent:
+                    probe = self._create_probe()
+                    answer = probe.problem.remote(self.record.app)
+                if answer is not None and (problem := _import_problem(answer)):
+                    raise _fails_in_actor(problem)
+        finally:
+            if probe is not None:
+                ray.kill(probe)
+
+    def _create_probe(self) -> Any:
+        like = list(self._launches())[-1]
+        placement = _placement(like, self.settings, self._head, is_shared=self.place.is_shared)
+        options = {"num_cpus": 0, **self._environment(), **placement}
+        return ray.remote(ImportProbe).options(**options).remote()
+
+    def _launches(self) -> Iterator[_Launch]:
+        record = self.record
+        common = (self.place.data, record.namespace, record.run, self.settings.pack())
+        yield _Launch(LOG_ACTOR, TransactionLog, LogSpec(*common))
+        for service in self._app.services:
+            participant = ParticipantSpec(service.name, record.app, *common)
+            yield _Launch(service_actor(service.name), service.actor_class(), participant)
+        for index in range(record.shards):
+            shard = ShardSpec(index, record.shards, record.app, *common)
+            yield _Launch(shard_actor(index), Shard, shard)
+
+    def _environment(self) -> dict[str, Any]:
+        """Ray shows a runtime environment to all its users: it never has a password."""
+        if self._head.own or self.record.on_cluster:
+            return {}
+        variables = {
+            "PYTHONPATH": os.pathsep.join([*code_path(), *import_path()]),
+            CODE_PATH: os.pathsep.join(code_path()),
+        }
+        return {"runtime_env": {"env_vars": variables}}
+
+
+def _placement(
+    launch: _Launch, settings: Settings, head: Head, *, is_shared: bool = False
+) -> dict[str, Any]:
+    """Return the options that put an actor on a node with the configured resource.
+
+    Without a resource, it runs on any node with PostgreSQL, and on this node with SQLite.
+    """
+    if head.own:
+        return {}
+    resource = settings.shard_resource if launch.actor_class is Shard else settings.store_resource
+    spread = _SPREAD if is_shared else {}
+    if resource:
+        return {"resources": {resource: _RESOURCE_SHARE}, **spread}
+    # A node has this resource again after its raylet died
+    return spread or {"resources": {f"node:{own_address()}": _RESOURCE_SHARE}}
+
+
+def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> Iterator[bool]:
+    """Ask the actors until all serve; in between, yield whether one of them does not answer."""
+    end_s = time.monotonic() + START_S_MAX
+    waiting = dict(handles)
+    while waiting:
+        last: dict[str, dict[str, Any]] = {}
+        for name, status in _ask(waiting, STATUS_S):
+            last[name] = status
+            if status["state"] == "refused":
+                raise _refusal(name, _describe(status))
+            if status["state"] == "failed":
+                raise IndefiniteError(
+                    ErrorCode.UNREACHABLE, f"{name} failed to start: {_describe(status)}"
+                )
+            if status["state"] == "serving":
+                del waiting[name]
+                progress(f"{name} serves ({len(handles) - len(waiting)} of {len(handles)})")
+        if waiting and time.monotonic() > end_s:
+            slow = ", ".join(f"{name} ({_describe(last.get(name, {}))})" for name in waiting)
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, f"not serving after {START_S_MAX:.0f} s: {slow}"
+            )
+        if waiting:
+            yield any(name not in last or last[name]["state"] == "unreachable" for name in waiting)
+            time.sleep(_POLL_S)
+
+
+def _refusal(name: str, detail: str) -> DefiniteError:
+    """The detail of an actor that refuses to serve is an error's code and message."""
+    code, _, message = detail.partition(": ")
+    if message.startswith("app: "):
+        return _fails_in_actor(message)
+    if code in (ErrorCode.CONFIG, ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION):
+        return DefiniteError(ErrorCode(code), f"{name}: {message}")
+    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {detail}")
+
+
+def _import_problem(answer: Any) -> str:
+    """Return the answer of an `ImportProbe`; "" while there is none."""
+    try:
+        return str(ray.get(answer, timeout=0))
+    except GetTimeoutError:
+        return ""
+    except RayError as error:
+        return f"app: the importing process exits: {_last_line(error)}"
+
+
+def _fails_in_actor(message: str) -> DefiniteError:
+    return DefiniteError(
+        ErrorCode.CONFIG,
+        f"{message}. This happens only in an actor. Every actor imports the app, on a joined "
+        "cluster outside the main thread: move the failing code into a handler, and check the "
+        "actors' environment",
+    )
+
+
+def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield every actor's status as it arrives, but none that takes longer than `timeout_s`."""
+    end_s = time.monotonic() + timeout_s
+    asked = {handle.status.remote(): name for name, handle in handles.items()}
+    while asked:
+        ready, _ = ray.wait(list(asked), num_returns=1, timeout=max(end_s - time.monotonic(), 0))
+        if not ready:
+            return
+        name = asked.pop(ready[0])
+        try:
+            yield name, msgspec.msgpack.decode(ray.get(ready[0]))
+        except RayActorError as error:
+            failed = error.actor_init_failed
+            yield (
+                name,
+                unreachable(name, _last_line(error)) | ({"state": "failed"} if failed else {}),
+            )
+        except RayError as error:
+            yield name, unreachable(name, first_line(error))
+
+
+def _describe(status: dict[str, Any]) -> str:
+    return str(status.get("detail") or status.get("state") or "no answer")
+
+
+def _last_line(error: Exception) -> str:
+    return str(error).strip().rpartition("\n")[2] or type(error).__name__
+
+
+def nodes_with(*resources: str | None) -> list[Node]:
+    """Return the living nodes that have one of these resources; every node has an unnamed one."""
+    return [
+        node
+        for node in ray.nodes()
+        if node["Alive"] and any(not one or one in node["Resources"] for one in resources)
+    ]
+
+
+def check_own_address(address: str) -> None:
+    """Raise E_CONFIG if clients could not reach this supervisor at its node's address."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
+            trial.bind((address, 0))
+    except OSError as error:
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"--address: Ray assigns this process to the node {address}, where it cannot listen "
+            f"({error.strerror}): run it on a node, in a container that sees no other node's "
+            "processes",
+        ) from None
+
+
+def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> str:
+    """Return what an actor would lack on this node, or ""; runs as a Ray task.
+
+    The app is checked unless `app_path` is empty, and the database only on the `store_nodes`.
+    """
+    try:
+        services = load_app(app_path).services if app_path else ()
+    except RaytxError as error:
+        # The app's own code has raised
+        if error.__cause__ is not None:
+            return (
+                f"cannot import the app ({error.message}): install its packages there, and set "
+                "its variables in the environment of `ray start`"
+            )
+        return (
+            f"lacks the app's code ({error.message}): install the app on every node, or give "
+            "--working-dir"
+        )
+    if ray.get_runtime_context().get_node_id() not in store_nodes:
+        return ""
+    try:
+        place_at(data).exists()
+    except RaytxError as error:
+        return (
+            f"cannot use the database ({error.message}): a node takes the password from "
+            "RAYTX_DATA, PGPASSWORD, ~/.pgpass or a service file of its own `ray start`"
+        )
+    try:
+        for service in services:
+            service.check_settings()
+    except RaytxError as error:
+        return f"lacks a setting in the environment of its `ray start` ({error.message})"
+    return ""
+
+
+def describe_problems(problems: Mapping[str, str]) -> str:
+    """Name each problem once, with its nodes; `problems` is keyed by node id."""
+    addresses: dict[str, list[str]] = {}
+    for node in ray.nodes():
+        if problem := problems.get(node["NodeID"]):
+            addresses.setdefault(problem, []).append(node["NodeManagerAddress"])
+    return "; ".join(f"node {', '.join(sorted(some))} {text}" for text, some in addresses.items())
+
+
+class ImportProbe:
+    """An async actor that only imports the app, to explain a start that makes no progress.
+
+    An actor that exits during the import cannot say why, and Ray restarts it forever. Counting
+    restarts would not work: shards also crash at a start until they quarantine a transaction.
+    """
+
+    async def problem(self, app_path: str) -> str:
+        """Return why the import fails, with the app's line; "" if it succeeds."""
+        try:
+            load_app(app_path)
+        except RaytxError as error:
+            return error.message
+        except BaseException as error:  # noqa: BLE001 - such as SystemExit, which would end the actor
+            return f"app: {app_path!r} fails when it is imported: {describe_failure(error)}"
+        return ""

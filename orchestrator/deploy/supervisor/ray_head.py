@@ -1,0 +1,697 @@
+"""This process's connection to Ray: a private head of its own, or an existing cluster.
+
+Deployments and clients in one process share the connection. The last to leave closes it, but only
+if raytx opened it. A private head listens on loopback and on free ports, keeps its token, sockets
+and logs readable by this user only, and writes no "current cluster" file that would redirect other
+programs to it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import secrets
+import signal
+import site
+import socket
+import tempfile
+import threading
+import warnings
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import psutil
+import ray
+from ray._private import services
+from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
+from ray._private.grpc_utils import init_grpc_channel
+from ray._private.node import Node
+from ray._private.parameter import RayParams
+from ray._raylet import (  # type: ignore[attr-defined]
+    AuthenticationMode,
+    AuthenticationTokenLoader,
+    Config,
+    get_authentication_mode,
+)
+from ray.core.generated.common_pb2 import Language
+from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
+from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
+from ray.core.generated.node_manager_pb2 import PrestartWorkersRequest
+from ray.core.generated.node_manager_pb2_grpc import NodeManagerServiceStub
+from ray.exceptions import RayError
+
+from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
+from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.deploy.record import actor_names
+from raytx.orchestrator.deploy.supervisor import ray_worker
+from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
+from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raytx.orchestrator.storage.processes import ProcessId
+
+# How many ports are tried, from the preferred one on
+_TRIES = 100
+# The object store stays empty, since Ray inlines every message
+OBJECT_STORE_BYTES = 100 * 1024 * 1024
+PROBE_S_MAX = 10.0
+# Ray's default; if it is taken, the next free one
+DASHBOARD_PORT = 8265
+
+# Longest path of a socket, see unix(7)
+_SOCKET_PATH_MAX = 107
+# /session_<date>_<time>_<microseconds>_<pid>/sockets/plasma_store
+_SESSION_SOCKET_LENGTH = 62
+_BASE_LENGTH_MAX = (
+    _SOCKET_PATH_MAX - _SESSION_SOCKET_LENGTH - len(f"/{ray_worker.HEAD_PREFIX}12345678")
+)
+_PRELOAD_APP = "raytx.orchestrator.deploy.supervisor.preload_app"
+_AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
+# With any other address, even one on loopback, Ray's servers listen on all interfaces
+_LOOPBACK = "127.0.0.1"
+# The same address for those who connect. `ray.init` and Ray's commands would replace the plain one
+# by the address of the default route, where a private head does not listen.
+_LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
+# Enough for a service and the shard or the log that dies with it
+WARM_WORKERS = 2
+# Ray reports no event when a worker is taken. The next one must not start so soon that it competes
+# with the recovery.
+PERIOD_S = 2.0
+# As in Ray's own processes: HTTP_PROXY is not meant for them
+CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
+# Workers that were idle this long are replaced
+_KEPT_S = 24 * 3_600
+_ANSWER_S = 60.0
+# In the command line of a worker without an actor: once it is ready, and before
+_READY, _STARTING = b"ray::IDLE", (b"ray_worker.py", b"fork_server")
+
+
+class ReservedPorts:
+    """Keeps ports free for a head's servers, which listen seconds after their ports are chosen."""
+
+    def __init__(self) -> None:
+        self._held = ExitStack()
+
+    def reserve_any(self) -> int:
+        """Return a free port that the kernel gives to no other server or connection.
+
+        A server with SO_REUSEADDR can still listen there, since the reserving socket does not.
+        """
+        holder = self._held.enter_context(_reusing_socket())
+        holder.bind(("", 0))
+        return int(holder.getsockname()[1])
+
+    def reserve_from(self, preferred: int) -> int:
+        """Return the first free port from this one on that no other head has reserved, or 0."""
+        for port in range(preferred, preferred + _TRIES):
+            with ExitStack() as attempt, _reusing_socket() as probe, suppress(OSError):
+                # Two heads could both bind the port, but not this abstract name, see unix(7)
+                attempt.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0raytx-port-{port}")
+                probe.bind(("127.0.0.1", port))
+                self._held.push(attempt.pop_all())
+                return port
+        return 0
+
+    def release(self) -> None:
+        self._held.close()
+
+
+def _reusing_socket() -> socket.socket:
+    made = socket.socket()
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return made
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The cluster that this process is connected to, at the `address` of its GCS.
+
+    `own` means that this process started it. Only private heads have `temp_dir` and `token_path`.
+    """
+
+    address: str
+    own: bool
+    temp_dir: Path | None = None
+    token_path: Path | None = None
+    dashboard: str = ""
+
+
+class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
+    """The servers of a private head: those that ray.init starts, minus unneeded ones.
+
+    Autoscaler, log monitor and API server take a third of a start's time. The API server is the
+    dashboard, which takes longer than all the rest: it is started last, if at all.
+    """
+
+    def __init__(self, temp_dir: Path, ports: ReservedPorts, dashboard_port: int) -> None:
+        self._ports = ports
+        parameters = RayParams(
+            # This is also how many workers start at once
+            num_cpus=min(max(os.cpu_count() or 1, 2), 4),
+            node_ip_address=_LOOPBACK,
+            # Ray takes any VFIO device for a TPU, and asks Google's metadata server about it
+            resources={"TPU": 0},
+            worker_path=ray_worker.__file__,
+            object_store_memory=OBJECT_STORE_BYTES,
+            temp_dir=str(temp_dir),
+            dashboard_port=dashboard_port,
+            dashboard_agent_listen_port=0,
+            no_monitor=True,
+            include_log_monitor=False,
+        )
+        super().__init__(
+            parameters, head=True, shutdown_at_exit=False, spawn_reaper=True, ray_init_cluster=True
+        )
+
+    def start_api_server(self, **_options: Any) -> None:
+        self._webui_url = ""
+
+    def start_dashboard(self) -> None:
+        """Start the API server now and wait until it listens.
+
+        Even with usage statistics off, it asks the metadata addresses of cloud providers where it
+        runs, unless it finds `~/ray_bootstrap_config.yaml`. So that process alone gets a home
+        directory with this file. Ray has no argument for its environment.
+        """
+        home = Path(self.get_session_dir_path(), "dashboard_home")
+        home.mkdir(exist_ok=True)
+        (home / "ray_bootstrap_config.yaml").write_text("{}")
+        # Packages from `pip install --user` are found by the real home
+        variables = {"HOME": str(home), "PYTHONUSERBASE": site.getuserbase()}
+        start_process = services.start_ray_process
+        services.start_ray_process = partial(start_process, env_updates=variables)
+        try:
+            super().start_api_server(include_dashboard=True, raise_on_failure=True)
+        finally:
+            services.start_ray_process = start_process
+
+    def _get_unused_port(self, _allocated_ports: object = None) -> int:
+        """Reserve the port: Ray 2.52 does not, and runs without metrics if it is taken later."""
+        return self._ports.reserve_any()
+
+
+class _Connection:
+    """The process's connection and its number of users.
+
+    `ours` means that raytx called `ray.init` and must call `ray.shutdown`. `environment` has the
+    previous values of changed variables. `release` ends the thread that started the head.
+    """
+
+    lock = threading.RLock()
+    head: Head | None = None
+    servers: _Servers | None = None
+    ports = ReservedPorts()
+    fork_server: ForkServer | None = None
+    warm_workers: WarmWorkers | None = None
+    users = 0
+    ours = False
+    environment: dict[str, str | None] = {}  # noqa: RUF012 - the class is never instantiated
+    release = threading.Event()
+
+
+def open_head(
+    token_path: Path,
+    python_path: list[str],
+    *,
+    dashboard: bool,
+    preload: Sequence[str] = (),
+    app_path: str = "",
+) -> Head:
+    """Use this process's connection, or start a private head.
+
+    Its workers import from `python_path` first. Before they get an actor, they import the modules
+    in `preload` and then the app. `dashboard` only reserves an address for `start_dashboard`.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE if Ray did not start; nothing is left behind.
+    """
+    with _Connection.lock:
+        if not ray.is_initialized():
+            _start(token_path, python_path, preload, app_path, dashboard=dashboard)
+        return _use()
+
+
+def keep_warm_workers() -> None:
+    """Keep idle workers on a private head, for actors that restart. Idempotent."""
+    with _Connection.lock:
+        if _Connection.servers is not None and _Connection.warm_workers is None:
+            _Connection.warm_workers = WarmWorkers(worker_parents())
+
+
+def start_dashboard() -> None:
+    """Start the dashboard and wait until it listens (10 s or more), or raise E_UNREACHABLE."""
+    servers = _Connection.servers
+    if servers is not None:
+        try:
+            servers.start_dashboard()
+        except Exception as error:
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, f"Ray's dashboard did not start: {first_line(error)}"
+            ) from error
+
+
+def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
+    """Connect to a running cluster (host:port or "auto"), or reuse the connection to it.
+
+    `token_path` is for a private head; other clusters are configured by the environment. Ray ships
+    `working_dir` to this connection's tasks and actors.
+
+    Raises:
+        DefiniteError: E_CONFIG if this process is connected to another cluster.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    with _Connection.lock:
+        if ray.is_initialized():
+            _refuse_other(address)
+        else:
+            _connect(address, token_path, working_dir)
+        return _use()
+
+
+def leave() -> None:
+    """Release the connection; the last user closes it, and a private head, if raytx opened it."""
+    with _Connection.lock:
+        _Connection.users -= 1
+        if _Connection.users > 0:
+            return
+        head, _Connection.head = _Connection.head, None
+        if _Connection.ours and head is not None:
+            _shut_down(head)
+
+
+def abandon() -> None:
+    """Kill a private head that lost a server, for which `ray.shutdown` would wait; then exit."""
+    with _Connection.lock:
+        head, _Connection.head = _Connection.head, None
+        if head is not None and head.own and head.temp_dir is not None:
+            _end_servers(head.temp_dir)
+            _restore_environment()
+
+
+def own_processes() -> list[ProcessId]:
+    """Return the processes of this process's own head: its servers and all workers."""
+    head = _Connection.head
+    return (
+        processes_of_head(head.temp_dir)
+        if head is not None and head.own and head.temp_dir is not None
+        else []
+    )
+
+
+def own_address() -> str:
+    own = ray.get_runtime_context().get_node_id()
+    return str(next(node["NodeManagerAddress"] for node in ray.nodes() if node["NodeID"] == own))
+
+
+def is_own_node_alive() -> bool:
+    """Return whether the cluster still considers this process's node alive."""
+    own = ray.get_runtime_context().get_node_id()
+    return any(node["Alive"] and node["NodeID"] == own for node in ray.nodes())
+
+
+def scrape_nodes(timeout_s: float) -> str:
+    """Return raytx's metrics from the agents of all nodes, in Prometheus' text format."""
+    return scrape(agents_of(ray.nodes()), get_auth_headers_if_auth_enabled({}), timeout_s)
+
+
+def server_pids() -> dict[str, int]:
+    """Return the pids of the private head's GCS and raylet, without which the cluster is lost."""
+    servers = _Connection.servers
+    if servers is None:
+        return {}
+    return {name: servers.all_processes[name][0].process.pid for name in ("gcs_server", "raylet")}
+
+
+def worker_parents() -> list[int]:
+    """Return the pids of the processes that start the private head's workers."""
+    fork_server = _Connection.fork_server
+    pids = [server_pids().get("raylet"), None if fork_server is None else fork_server.pid]
+    return [pid for pid in pids if pid is not None]
+
+
+def write_private(path: Path, text: str) -> None:
+    path.unlink(missing_ok=True)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    with os.fdopen(fd, "w", encoding="utf-8") as file:
+        file.write(text)
+
+
+def _use() -> Head:
+    # The user called ray.init
+    if _Connection.head is None:
+        context = ray.get_runtime_context()
+        _Connection.head = Head(context.gcs_address, own=False)
+    _Connection.users += 1
+    return _Connection.head
+
+
+def _refuse_other(address: str) -> None:
+    here = ray.get_runtime_context().gcs_address
+    if address not in (here, "auto"):
+        raise DefiniteError(
+            ErrorCode.CONFIG,
+            f"this process is connected to the Ray cluster {here}, but the deployment runs on "
+            f"{address}: call ray.shutdown() first, or use another process",
+        )
+
+
+def _start(
+    token_path: Path,
+    python_path: list[str],
+    preload: Sequence[str],
+    app_path: str,
+    *,
+    dashboard: bool,
+) -> None:
+    temp_dir = _private_directory()
+    write_private(token_path, secrets.token_hex(32))
+    modules = [*preload, *([_PRELOAD_APP] if app_path else [])]
+    _change_environment(
+        changes_for_head(os.environ)
+        | {"RAY_preload_python_modules": ",".join(modules), PRELOADED_APP: app_path}
+        | _authentication(token_path)
+    )
+    ports = _Connection.ports
+    port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
+    try:
+        with _python_path(python_path), warnings.catch_warnings():
+            # Up to Ray 2.5x the head leaves a file open
+            warnings.simplefilter("ignore", ResourceWarning)
+            _Connection.fork_server = fork_server = ForkServer(temp_dir)
+            _Connection.servers = servers = _in_lasting_thread(
+                lambda: _Servers(temp_dir, ports, port)
+            )
+            fork_server.start(server_pids()["raylet"], preload)
+        address = servers.gcs_address.replace(_LOOPBACK, _LOOPBACK_MAPPED)
+        _init(address)
+        write_targets(token_path.with_name(TARGETS), agents_of(ray.nodes()))
+    except Exception as error:
+        _end_servers(temp_dir)
+        _restore_environment()
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE, f"Ray did not start: {first_line(error)}"
+        ) from error
+    _Connection.ours = True
+    _Connection.head = Head(
+        address,
+        own=True,
+        temp_dir=temp_dir,
+        token_path=token_path,
+        dashboard=f"http://127.0.0.1:{port}" if port else "",
+    )
+
+
+def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
+    _change_environment(
+        changes_for_head(os.environ) | _authentication(token_path) if token_path else {}
+    )
+    try:
+        # First, since for any failure `ray.init` retries for minutes
+        cluster_id(address)
+        context = _init(address, {"working_dir": working_dir} if working_dir else None)
+    except Exception as error:
+        _restore_environment()
+        if isinstance(error, IndefiniteError):
+            raise
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"Ray at {address}: {first_line(error)} (this machine must be one of its nodes)",
+        ) from error
+    _Connection.ours = True
+    _Connection.head = Head(context.address_info["gcs_address"], own=False)
+
+
+def cluster_id(address: str) -> bytes:
+    """Return the id of a head's cluster, which changes when the head loses its state.
+
+    Raises:
+        IndefiniteError: E_UNREACHABLE.
+        ConnectionError: "auto" finds no cluster.
+    """
+    found = services.canonicalize_bootstrap_address(address)
+    with init_grpc_channel(found, CHANNEL_OPTIONS) as channel:
+        try:
+            ask = NodeInfoGcsServiceStub(channel).GetClusterId
+            return bytes(ask(GetClusterIdRequest(), timeout=PROBE_S_MAX).cluster_id)
+        except grpc.RpcError as error:
+            raise IndefiniteError(
+                ErrorCode.UNREACHABLE, f"Ray at {address} {_refusal(error)}"
+            ) from None
+
+
+def _refusal(error: grpc.RpcError) -> str:
+    if error.code() is grpc.StatusCode.UNAUTHENTICATED:
+        return (
+            "asks for its authentication token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
+            "to the file that has it (Ray's default is ~/.ray/auth_token)"
+        )
+    return (
+        f"does not answer as the head of a cluster ({error.details()}): give the address that "
+        "`ray start --head` prints"
+    )
+
+
+def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
+    main = threading.current_thread() is threading.main_thread()
+    before = signal.getsignal(signal.SIGTERM) if main else None
+    with warnings.catch_warnings():
+        # A user of raytx can do nothing about Ray's warnings
+        warnings.simplefilter("ignore")
+        context = ray.init(
+            address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=runtime_env
+        )
+    if main and callable(before):
+        # Ray replaces the handler; give the program its own back
+        signal.signal(signal.SIGTERM, before)
+    return context
+
+
+def _in_lasting_thread(start: Callable[[], _Servers]) -> _Servers:
+    """Run in a thread that lives until the head is shut down.
+
+    The kernel kills the head when the THREAD that started it ends (PR_SET_PDEATHSIG, see prctl(2)):
+    a client that was opened in a short-lived thread would take the cluster with it.
+    """
+    if threading.current_thread() is threading.main_thread():
+        return start()
+    started: Future[_Servers] = Future()
+    release = _Connection.release = threading.Event()
+
+    def run() -> None:
+        try:
+            started.set_result(start())
+        except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
+            started.set_exception(error)
+        else:
+            release.wait()
+
+    threading.Thread(target=run, name="raytx-head", daemon=True).start()
+    return started.result()
+
+
+def _shut_down(head: Head) -> None:
+    ray.shutdown()
+    _Connection.ours = False
+    if head.own and head.temp_dir is not None:
+        _end_servers(head.temp_dir)
+    if head.own and head.token_path is not None:
+        head.token_path.unlink(missing_ok=True)
+        head.token_path.with_name(TARGETS).unlink(missing_ok=True)
+    _restore_environment()
+
+
+def _end_servers(temp_dir: Path) -> None:
+    warm_workers, _Connection.warm_workers = _Connection.warm_workers, None
+    if warm_workers is not None:
+        warm_workers.close()
+    servers, _Connection.servers = _Connection.servers, None
+    if servers is not None:
+        servers.kill_all_processes(check_alive=False, allow_graceful=False, wait=True)
+    fork_server, _Connection.fork_server = _Connection.fork_server, None
+    if fork_server is not None:
+        fork_server.close()
+    remove_head(temp_dir)
+    _Connection.ports.release()
+    _Connection.release.set()
+
+
+def _authentication(token_path: Path) -> dict[str, str | None]:
+    return dict.fromkeys(_AUTH) | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_path)}
+
+
+def _change_environment(changes: dict[str, str | None]) -> None:
+    ray_worker.keep_heads_private()
+    _Connection.environment = {name: os.environ.get(name) for name in changes}
+    _apply(changes)
+
+
+def _restore_environment() -> None:
+    _apply(_Connection.environment)
+    _Connection.environment = {}
+
+
+def _apply(settings: dict[str, str | None]) -> None:
+    for name, value in settings.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+    # Ray reads the environment when it is imported, so have it read again
+    Config.initialize("")
+    AuthenticationTokenLoader.instance().reset_cache()
+
+
+@contextlib.contextmanager
+def _python_path(entries: list[str]) -> Iterator[None]:
+    """Set PYTHONPATH while the head starts.
+
+    The head and all its workers inherit it, restarted ones too, but no other child of this program.
+    """
+    before = os.environ.get("PYTHONPATH")
+    inherited = (before or "").split(os.pathsep)
+    os.environ["PYTHONPATH"] = os.pathsep.join(
+        dict.fromkeys(entry for entry in [*entries, *inherited] if entry)
+    )
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ["PYTHONPATH"]
+        else:
+            os.environ["PYTHONPATH"] = before
+
+
+def _private_directory() -> Path:
+    """Create a private directory (0700) whose path is short enough for sockets."""
+    for base in (tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm"):  # noqa: S108 - mkdtemp makes it private
+        if len(base) > _BASE_LENGTH_MAX:
+            continue
+        try:
+            return Path(tempfile.mkdtemp(prefix=ray_worker.HEAD_PREFIX, dir=base))
+        except OSError:
+            continue
+    raise DefiniteError(
+        ErrorCode.CONFIG,
+        "no directory for Ray's sockets: set TMPDIR to one that can be written, at most "
+        f"{_BASE_LENGTH_MAX} characters long",
+    )
+
+
+def first_line(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__
+
+
+def find_actor(namespace: str, name: str) -> Any:
+    """Return the Ray handle of an actor; raises E_UNREACHABLE if it is not running."""
+    # Otherwise Ray would start a cluster of its own to look in
+    if not ray.is_initialized():
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE, f"actor {name}: this process is not connected to Ray any more"
+        )
+    try:
+        return ray.get_actor(name, namespace=namespace)
+    except (ValueError, RayError, ConnectionError) as error:
+        raise IndefiniteError(ErrorCode.UNREACHABLE, f"actor {name}: {first_line(error)}") from None
+
+
+def kill_actors(namespace: str, names: list[str]) -> None:
+    """Kill those of the actors that exist, without a restart."""
+    for name in names if ray.is_initialized() else []:
+        with contextlib.suppress(ValueError, RayError, ConnectionError):
+            ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
+
+
+def remove_actors(record: DeploymentRecord) -> None:
+    """Remove the actors that a killed supervisor left on a cluster, or raise E_UNREACHABLE."""
+    join(record.address, None)
+    kill_actors(record.namespace, actor_names(record))
+    leave()
+
+
+def exposure_warnings(address: str) -> list[str]:
+    return warnings_of(address, with_token=get_authentication_mode() == AuthenticationMode.TOKEN)
+
+
+def warnings_of(address: str, *, with_token: bool) -> list[str]:
+    """Warn about a cluster that other machines can reach without a token."""
+    if with_token or is_loopback(address.rpartition(":")[0]):
+        return []
+    text = (
+        f"Ray's authentication is off, and {address} is not on loopback: anyone who can reach "
+        "that port can run code as this user. Start the cluster with RAY_AUTH_MODE=token, or "
+        "restrict access to its ports"
+    )
+    return [text]
+
+
+class WarmWorkers:
+    """Keeps idle workers on this node, so that a dead actor restarts without importing the app.
+
+    Starting Python and importing take most of a restart's time. Ray gives a restarted actor an
+    unused idle worker if there is one, and preloads modules in those (`preload_python_modules`). A
+    failure here only makes restarts slower. `parents` are the pids that start workers.
+    """
+
+    def __init__(self, parents: Sequence[int]) -> None:
+        self._parents = parents
+        self._closed = threading.Event()
+        self._channel = init_grpc_channel(_address(), CHANNEL_OPTIONS)
+        job = bytes.fromhex(ray.get_runtime_context().get_job_id())
+        threading.Thread(
+            target=self._run, args=(job,), name="raytx-warm-workers", daemon=True
+        ).start()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._channel.close()
+
+    def _run(self, job: bytes) -> None:
+        prestart = NodeManagerServiceStub(self._channel).PrestartWorkers
+        while not self._closed.wait(PERIOD_S):
+            # No file can be opened for now, the raylet has ended, or the channel is closed
+            with contextlib.suppress(OSError, grpc.RpcError, ValueError):
+                missing = WARM_WORKERS - len(unassigned_workers(self._parents))
+                if missing > 0:
+                    prestart(_request(job, missing), timeout=_ANSWER_S)
+
+
+def unassigned_workers(parents: Sequence[int]) -> list[int]:
+    """Return the pids of workers without an actor, including those that are starting."""
+    children = []
+    for parent in parents:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            children += psutil.Process(parent).children()
+    return [child.pid for child in children if _has_title(child.pid, _READY, *_STARTING)]
+
+
+def _has_title(pid: int, *names: bytes) -> bool:
+    with contextlib.suppress(OSError):
+        command = Path(f"/proc/{pid}/cmdline").read_bytes()
+        return any(name in command for name in names)
+    return False
+
+
+def _request(job: bytes, number: int) -> Any:
+    """Request that many more workers with this job's empty environment."""
+    request = PrestartWorkersRequest(
+        language=Language.PYTHON, job_id=job, keep_alive_duration_secs=_KEPT_S, num_workers=number
+    )
+    request.runtime_env_info.serialized_runtime_env = "{}"
+    return request
+
+
+def _address() -> str:
+    own = ray.get_runtime_context().get_node_id()
+    node = next(node for node in ray.nodes() if node["NodeID"] == own)
+    return f"{node['NodeManagerAddress']}:{node['NodeManagerPort']}"

@@ -1,0 +1,24 @@
+"""The checks of `raytx doctor`: of this machine, a PostgreSQL server and a Ray cluster."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class Health(StrEnum):
+    OK = "ok"
+    WARN = "warn"
+    BAD = "bad"
+
+
+class Finding(NamedTuple):
+    """The result of one check; `do` is the remedy, and is empty if all is well."""
+
+    check: str
+    health: Health
+    found: str
+    do: str = ""
+
+
+def graded(check: str, health: Health, found: str, do: str) -> Finding:
+    """Return a finding that has the advice only if something is wrong."""
+    return Finding(check, health, found, "" if health is Health.OK else do)
