@@ -12,13 +12,13 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, judge, judge_unknown
 from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.records import Resolved, State, StoredTransaction
+from raytx.orchestrator.core.records import Resolved, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
@@ -44,29 +44,6 @@ _SEVERITY: Final = {check: rank for rank, check in enumerate(Check)}
 _STATES: Final = {state.name.lower(): state for state in State}
 _OPEN: Final = frozenset({State.PREPARING, State.COMMITTING, State.ABORTING})
 _DECIDED: Final = frozenset(State) - {State.PREPARING}
-
-
-class ReadableLog(Protocol):
-    """The part of `LogReader`, a snapshot of the transaction log, that the audit needs."""
-
-    @property
-    def watermark_ms(self) -> int:
-        """Ended transactions that began before this time may have been purged; Unix ms."""
-
-    def counts(self) -> dict[str, int]:
-        """Count the transactions in each state."""
-
-    def iterate(self) -> Iterator[TransactionSummary]:
-        """Yield all transactions in the order of their ids."""
-
-    def stored(self, transaction: str) -> StoredTransaction | None:
-        """Return one transaction."""
-
-    def resolved(self) -> dict[str, list[Resolved]]:
-        """Return, by transaction, the resolved steps whose ledgers do not agree yet."""
-
-    def verify(self) -> list[str]:
-        """Return what is wrong with the records and their index."""
 
 
 class SagaCounts(msgspec.Struct):
@@ -198,9 +175,9 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
 
 def audit_snapshots(
     app: App,
-    earlier: ReadableLog,
+    earlier: LogReader,
     ledgers: Mapping[str, LedgerReader],
-    later: ReadableLog,
+    later: LogReader,
     progress: Progress | None = None,
 ) -> AuditReport:
     """Check snapshots that were taken in the order of the arguments.
@@ -212,7 +189,7 @@ def audit_snapshots(
         later: the log after the last ledger was opened.
         progress: called from time to time with stage, transactions judged, and their total.
     """
-    progress = progress or _ignore
+    progress = progress or (lambda *_: None)
     run = _Audit(app, earlier, ledgers, later)
     run.check_transactions(progress)
     for name, reader in ledgers.items():
@@ -256,11 +233,7 @@ class _Audit:
     """One pass over log and ledgers; its memory grows by 8 bytes for each transaction."""
 
     def __init__(
-        self,
-        app: App,
-        earlier: ReadableLog,
-        ledgers: Mapping[str, LedgerReader],
-        later: ReadableLog,
+        self, app: App, earlier: LogReader, ledgers: Mapping[str, LedgerReader], later: LogReader
     ) -> None:
         self.report = AuditReport(by_saga={saga.name: SagaCounts() for saga in app.sagas})
         self.judged = 0
@@ -410,7 +383,9 @@ class _Audit:
             counts.open += 1
             self.report.open += 1
             if summary.parked:
-                self._park(summary.transaction)
+                self.report.parked += 1
+                if self.report.parked <= LISTED_MAX:
+                    self.report.parked_transactions.append(summary.transaction)
 
     def _list_resolved(self, resolved: Mapping[str, list[Resolved]]) -> None:
         steps = [one for found in resolved.values() for one in found]
@@ -426,11 +401,6 @@ class _Audit:
             )
             for one in steps[:LISTED_MAX]
         ]
-
-    def _park(self, transaction: str) -> None:
-        self.report.parked += 1
-        if len(self.report.parked_transactions) < LISTED_MAX:
-            self.report.parked_transactions.append(transaction)
 
     def _plan(self, summary: TransactionSummary) -> Plan | None:
         plan = self._plans.get((summary.saga, summary.version))
@@ -454,7 +424,3 @@ class _Audit:
             self._purged_rows += len(rows) - len(violations)
             for violation in violations:
                 self.report.add(violation)
-
-
-def _ignore(_stage: str, _done: int, _total: int) -> None:
-    """Report no progress."""

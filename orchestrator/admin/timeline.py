@@ -9,21 +9,13 @@ from __future__ import annotations
 
 from contextlib import ExitStack, closing
 from enum import StrEnum
+from itertools import accumulate, pairwise
 from math import log1p
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raytx.orchestrator.core.records import (
-    Act,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    Parked,
-    Record,
-    Resolved,
-)
+from raytx.orchestrator.core.records import Act, Begun, Decided, Decision, Ended, Parked, Resolved
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.trace_context import parse
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
@@ -38,27 +30,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from raytx.orchestrator.core.records import StoredTransaction
-    from raytx.orchestrator.core.saga import Step
     from raytx.orchestrator.runtime.app import App
     from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
     from raytx.orchestrator.transaction_log.reader import StoredRecord
 
 LOG_SOURCE = "log"
-# Events of the same millisecond are sorted by rank: begun, prepared, decided, finished, ended.
-_DECIDED_RANK = 2
+# Events of the same millisecond are sorted by these ranks.
+_BEGUN, _PREPARED, _DECIDED, _FINISHED, _ENDED = range(5)
 # Where the longest gap is so many times the sum of all others, a true scale would show only it.
 _SKEWED = 12
 
 
-class ReadableHistory(Protocol):
-    """The part of `LogReader` that a timeline needs."""
-
-    def stored(self, transaction: str) -> StoredTransaction | None:
-        """Return one transaction."""
-
-    def history(self, transaction: str) -> list[StoredRecord]:
-        """Return its records in the order in which they were stored."""
+_ROW_FIELDS = ("operation", "state", "attempts", "code", "prepared_ms", "finished_ms")
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
@@ -188,7 +171,7 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
 
 def join_timeline(
     app: App,
-    log: ReadableHistory,
+    log: LogReader,
     ledgers: Mapping[str, LedgerReader],
     transaction: str,
     notes: Sequence[str] = (),
@@ -227,7 +210,7 @@ def join_timeline(
         parked=list(stored.parked),
         input=redact(_plain(begun.input)),
         steps=_steps(app, begun, rows),
-        events=[event for _, event in sorted(events, key=_sort_key)],
+        events=[event for _, event in sorted(events, key=lambda one: (one[1].at_ms, one[0]))],
         notes=list(notes),
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
@@ -249,65 +232,29 @@ def tracebacks_of(found: Timeline, logs: Path) -> list[Traceback]:
 
 
 def log_events(stored: StoredRecord) -> Iterator[Ranked]:
-    """Yield the event of a record, with its rank among events of the same millisecond."""
-    record: Record = stored.record
-    if isinstance(record, Begun):
-        what = (
-            f"begun: {record.saga} version {record.version}"
-            if record.saga
-            else "key bound by a cancel before its submit"
-        )
-        yield 0, TimelineEvent(stored.at_ms, LOG_SOURCE, what)
-    elif isinstance(record, Decided):
-        yield (
-            _DECIDED_RANK,
-            TimelineEvent(
-                stored.at_ms,
-                LOG_SOURCE,
-                f"decided {record.decision.name}",
-                record.step,
-                record.service,
-                record.attempts,
-                record.code,
-                redact(record.message),
-            ),
-        )
-    elif isinstance(record, Parked):
-        what = record.event if record.code or record.is_wait else "acknowledged"
-        yield (
-            _DECIDED_RANK + 1,
-            TimelineEvent(
-                stored.at_ms,
-                LOG_SOURCE,
-                what,
-                record.step,
-                code=record.code,
-                message=redact(record.message),
-            ),
-        )
-    elif isinstance(record, Resolved):
-        yield (
-            _DECIDED_RANK + 1,
-            TimelineEvent(
-                stored.at_ms,
-                LOG_SOURCE,
-                f"resolved as {record.decision.name} by {redact(record.who)}",
-                record.step,
-                message=redact(record.reason),
-            ),
-        )
-    elif isinstance(record, Act):
-        yield (
-            _DECIDED_RANK + 1,
-            TimelineEvent(
-                stored.at_ms,
-                LOG_SOURCE,
-                f"{record.kind.name.lower()} by {redact(record.who)}",
-                message=redact(record.reason),
-            ),
-        )
-    elif isinstance(record, Ended):
-        yield _DECIDED_RANK + 2, TimelineEvent(stored.at_ms, LOG_SOURCE, "ended")
+    def event(what: str, step: str = "", message: str = "", **more: Any) -> TimelineEvent:
+        return TimelineEvent(stored.at_ms, LOG_SOURCE, what, step, message=redact(message), **more)
+
+    match record := stored.record:
+        case Begun(saga=""):
+            yield _BEGUN, event("key reserved by a cancel that arrived before its submit")
+        case Begun():
+            yield _BEGUN, event(f"begun: {record.saga} version {record.version}")
+        case Decided():
+            cause = {"service": record.service, "attempts": record.attempts, "code": record.code}
+            what = f"decided {record.decision.name}"
+            yield _DECIDED, event(what, record.step, record.message, **cause)
+        case Parked():
+            what = record.event if record.code or record.is_wait else "acknowledged"
+            yield _FINISHED, event(what, record.step, record.message, code=record.code)
+        case Resolved():
+            what = f"resolved as {record.decision.name} by {redact(record.who)}"
+            yield _FINISHED, event(what, record.step, record.reason)
+        case Act():
+            what = f"{record.kind.name.lower()} by {redact(record.who)}"
+            yield _FINISHED, event(what, message=record.reason)
+        case Ended():
+            yield _ENDED, event("ended")
 
 
 def _identified(log: LogReader, text: str, notes: list[str]) -> str:
@@ -349,73 +296,50 @@ def _unknown(transaction: str, services: list[str]) -> DefiniteError:
 def _row_events(service: str, row: LedgerRow) -> Iterator[Ranked]:
     """Yield a row's first and last write; a tombstone, a refusal and a perform have only one."""
 
-    def event(at_ms: int, what: str) -> TimelineEvent:
+    def event(at_ms: int, state: str) -> TimelineEvent:
+        what, message = f"{row.operation}: {state}", redact(row.message)
         return TimelineEvent(
-            at_ms, service, what, row.step, service, row.attempts, row.code, redact(row.message)
+            at_ms, service, what, row.step, service, row.attempts, row.code, message
         )
 
-    tombstone = row.state == "ROLLED_BACK" and row.request is None
-    if row.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and not tombstone:
-        yield 1, event(row.prepared_ms, f"{row.operation}: PREPARED")
-    if row.state == "REFUSED":
-        yield 1, event(row.finished_ms or row.prepared_ms, f"{row.operation}: REFUSED")
-    elif row.state == "ASKED":
-        yield 1, event(row.prepared_ms, f"{row.operation}: ASKED")
-    elif row.state != "PREPARED":
-        what = f"{row.operation}: {row.state}" + (" (before any prepare)" if tombstone else "")
-        yield _DECIDED_RANK + 1, event(row.finished_ms or row.prepared_ms, what)
+    last_ms = row.finished_ms or row.prepared_ms
+    if row.state == "ROLLED_BACK" and row.request is None:
+        yield _FINISHED, event(last_ms, "ROLLED_BACK (before any prepare)")
+    elif row.state in ("PREPARED", "ASKED", "REFUSED"):
+        yield _PREPARED, event(last_ms if row.state == "REFUSED" else row.prepared_ms, row.state)
+    else:
+        if row.state != "DONE":
+            yield _PREPARED, event(row.prepared_ms, "PREPARED")
+        yield _FINISHED, event(last_ms, row.state)
 
 
 def _steps(app: App, begun: Begun, rows: Sequence[tuple[str, LedgerRow]]) -> list[StepView]:
-    """Return the saga's steps in order, then steps that only the ledgers have."""
-    defined = next(
-        (
-            saga.steps
-            for saga in app.sagas
-            if (saga.name, saga.version) == (begun.saga, begun.version)
-        ),
-        (),
-    )
-    by_step = {row.step: (service, row) for service, row in rows}
-    views = []
-    for step in defined:
-        service, row = by_step.pop(step.name, (step.service, None))
-        views.append(_step_view(step.name, service, row, step))
-    return views + [
-        _step_view(name, service, row, None) for name, (service, row) in by_step.items()
-    ]
-
-
-def _step_view(name: str, service: str, row: LedgerRow | None, step: Step | None) -> StepView:
-    after, after_commit = (
-        (list(step.after), step.after_commit)
-        if step
-        else ([], row is not None and row.state == "DONE")
-    )
-    if row is None:
-        return StepView(
-            name, service, step.operation if step else "", after=after, after_commit=after_commit
+    """Return the saga's steps in order, followed by steps that only the ledgers have."""
+    views = {
+        step.name: StepView(
+            step.name,
+            step.service,
+            step.operation,
+            after=list(step.after),
+            after_commit=step.after_commit,
         )
-    return StepView(
-        row.step,
-        service,
-        row.operation,
-        row.state,
-        row.attempts,
-        row.code,
-        redact(row.message),
-        redact(_json(row.request)),
-        redact(_json(to_plain(row.result))),
-        row.prepared_ms,
-        row.finished_ms,
-        after,
-        after_commit,
-    )
-
-
-def _sort_key(ranked: Ranked) -> tuple[int, int]:
-    rank, event = ranked
-    return event.at_ms, rank
+        for saga in app.sagas
+        if (saga.name, saga.version) == (begun.saga, begun.version)
+        for step in saga.steps
+    }
+    for service, row in rows:
+        planned = views.get(row.step) or StepView(
+            row.step, "", "", after_commit=row.state == "DONE"
+        )
+        views[row.step] = msgspec.structs.replace(
+            planned,
+            service=service,
+            message=redact(row.message),
+            request=redact(_json(row.request)),
+            result=redact(_json(to_plain(row.result))),
+            **{name: getattr(row, name) for name in _ROW_FIELDS},
+        )
+    return list(views.values())
 
 
 def _plain(payload: bytes) -> Any:
@@ -469,74 +393,56 @@ class Lane(msgspec.Struct, frozen=True):
     parked_ms: list[int]
 
 
-class _Times(msgspec.Struct, frozen=True):
-    """The transaction's own times, in Unix ms; 0 = not yet."""
-
-    begun_ms: int
-    decided_ms: int
-    ended_ms: int
-    now_ms: int
-    committed: bool
-
-
 def lanes(view: Timeline, now_ms: int) -> list[Lane]:
-    """Return the spans of every step, in the order of the steps.
-
-    Args:
-        view: the transaction.
-        now_ms: Unix ms, the end of what has not ended yet.
-    """
-    times = _Times(view.began_ms, view.decided_ms, view.ended_ms, now_ms, view.decision == "COMMIT")
+    """Return the spans of every step; those that have not ended extend to `now_ms`."""
     by_name = {one.step: one for one in view.steps}
-    return [
-        Lane(
-            one.step,
-            one.service,
-            _without_overlaps(_spans(one, by_name, times)),
-            _parked_ms(view, one.step),
-        )
-        for one in view.steps
-    ]
+    found = []
+    for step in view.steps:
+        before = [by_name[name] for name in step.after if name in by_name]
+        spans = (_perform_spans if step.after_commit else _spans)(step, before, view, now_ms)
+        parked = [one.at_ms for one in view.events if (one.what, one.step) == ("parked", step.step)]
+        found.append(Lane(step.step, step.service, _without_overlaps(spans), parked))
+    return found
 
 
-def _parked_ms(view: Timeline, step: str) -> list[int]:
-    return [event.at_ms for event in view.events if event.what == "parked" and event.step == step]
+def times_of(view: Timeline, drawn: Sequence[Lane]) -> set[int]:
+    """Return every time that a picture of these lanes shows, none before the transaction began."""
+    times = {view.began_ms, view.decided_ms, view.ended_ms}
+    for lane in drawn:
+        times.update(lane.parked_ms, *((span.from_ms, span.to_ms) for span in lane.spans))
+    return {max(at_ms, view.began_ms) for at_ms in times}
 
 
-def _spans(step: StepView, steps: Mapping[str, StepView], times: _Times) -> Iterator[Span]:
-    if step.after_commit:
-        yield from _perform_spans(step, steps, times)
-        return
-    before = [steps[name] for name in step.after if name in steps]
+def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) -> Iterator[Span]:
     votes = [one.prepared_ms for one in before if one.state != "ASKED"]
     could_start = all(_voted_yes(one) for one in before)
-    ready_ms = (
-        max(votes, default=times.begun_ms) if could_start else times.decided_ms or times.now_ms
-    )
-    if ready_ms > times.begun_ms:
-        yield Span(Phase.WAIT, times.begun_ms, ready_ms, not could_start and not times.decided_ms)
+    ready_ms = max(votes, default=view.began_ms) if could_start else view.decided_ms or now_ms
+    if ready_ms > view.began_ms:
+        yield Span(Phase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
     if could_start and not step.is_tombstone:
         voted_ms = 0 if step.state == "ASKED" else step.prepared_ms
-        yield _span(Phase.PREPARE, ready_ms, voted_ms, times.decided_ms, times.now_ms)
+        yield _span(Phase.PREPARE, ready_ms, voted_ms, view.decided_ms, now_ms)
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
         if _voted_yes(step):
-            yield _span(Phase.HELD, step.prepared_ms, times.decided_ms, 0, times.now_ms)
-        if times.decided_ms:
-            phase = Phase.COMMIT if times.committed else Phase.ROLLBACK
+            yield _span(Phase.HELD, step.prepared_ms, view.decided_ms, 0, now_ms)
+        if view.decided_ms:
+            phase = Phase.COMMIT if view.decision == "COMMIT" else Phase.ROLLBACK
             finished_ms = 0 if step.state == "PREPARED" else step.finished_ms
-            yield _span(phase, times.decided_ms, finished_ms, times.ended_ms, times.now_ms)
+            yield _span(phase, view.decided_ms, finished_ms, view.ended_ms, now_ms)
 
 
-def _perform_spans(step: StepView, steps: Mapping[str, StepView], times: _Times) -> Iterator[Span]:
-    if not times.committed:
+def _perform_spans(
+    step: StepView, before: list[StepView], view: Timeline, now_ms: int
+) -> Iterator[Span]:
+    if view.decision != "COMMIT":
         return
-    finished = [steps[name].finished_ms or times.now_ms for name in step.after if name in steps]
-    ready_ms = max([times.decided_ms, *finished])
+    finished = [one.finished_ms or now_ms for one in before]
+    ready_ms = max([view.decided_ms, *finished])
     if step.finished_ms:
         # It waits only for the steps whose results it reads.
         ready_ms = min(ready_ms, step.finished_ms)
-    yield Span(Phase.WAIT, times.begun_ms, ready_ms)
-    yield _span(Phase.PERFORM, ready_ms, step.finished_ms, times.ended_ms, times.now_ms)
+    yield Span(Phase.WAIT, view.began_ms, ready_ms)
+    yield _span(Phase.PERFORM, ready_ms, step.finished_ms, view.ended_ms, now_ms)
 
 
 def _voted_yes(step: StepView) -> bool:
@@ -572,19 +478,13 @@ class Scale:
 
     def __init__(self, times: Iterable[int], width: int) -> None:
         self._times = sorted(set(times))
-        gaps: list[float] = [
-            later - earlier for earlier, later in zip(self._times, self._times[1:], strict=False)
-        ]
+        gaps: list[float] = [later - earlier for earlier, later in pairwise(self._times)]
         longest = max(gaps, default=0.0)
         self.compressed = len(gaps) > 1 and longest > _SKEWED * (sum(gaps) - longest)
         if self.compressed:
             gaps = [log1p(gap) for gap in gaps]
-        whole, passed = sum(gaps) or 1.0, 0.0
-        self._columns = [0]
-        for gap in gaps:
-            passed += gap
-            self._columns.append(round(passed / whole * width))
+        whole = sum(gaps) or 1.0
+        self._columns = [round(passed / whole * width) for passed in accumulate(gaps, initial=0.0)]
 
     def column(self, at_ms: int) -> int:
-        """Return the column of one of the times."""
-        return self._columns[self._times.index(at_ms)]
+        return self._columns[self._times.index(max(at_ms, self._times[0]))]

@@ -13,10 +13,12 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 import typer
+from msgspec.structs import astuple
 from rich.cells import cell_len
 from rich.console import Console, Group
 from rich.padding import Padding
@@ -25,6 +27,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.admin.health import describe_loss
+from raytx.orchestrator.admin.number_text import number
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.values.redaction import redact
 
@@ -194,6 +197,7 @@ def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
     return table
 
 
+@dataclass(frozen=True)
 class ReasonLines:
     """A rich renderable with a heading, and each row with its reason.
 
@@ -205,31 +209,21 @@ class ReasonLines:
         right: index of the column that is aligned right, if any is.
     """
 
-    def __init__(
-        self,
-        headers: Sequence[str],
-        rows: Sequence[Sequence[str]],
-        reasons: Sequence[str],
-        styles: Sequence[str] = (),
-        right: int | None = None,
-    ) -> None:
-        self._headers, self._rows, self._reasons, self._styles, self._right = (
-            headers,
-            rows,
-            reasons,
-            styles,
-            right,
-        )
+    headers: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    reasons: Sequence[str]
+    styles: Sequence[str] = ()
+    right: int | None = None
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        *headers, header = self._headers
-        widths = [max(map(cell_len, column)) for column in zip(headers, *self._rows, strict=True)]
+        *headers, header = self.headers
+        widths = [max(map(cell_len, column)) for column in zip(headers, *self.rows, strict=True)]
         room = options.max_width - sum(widths) - len(_GAP) * len(widths)
         yield Text(
             self._line([*headers, header if len(header) <= room else ""], [*widths, 0]), "bold"
         )
         for row, reason, style in zip_longest(
-            self._rows, self._reasons, self._styles[: len(self._rows)], fillvalue=""
+            self.rows, self.reasons, self.styles[: len(self.rows)], fillvalue=""
         ):
             beside = len(reason) <= room and "\n" not in reason
             line = self._line([*row, reason if beside else ""], [*widths, 0])
@@ -246,7 +240,7 @@ class ReasonLines:
 
     def _line(self, cells: Sequence[str], widths: Sequence[int]) -> str:
         padded = [
-            f"{space}{cell}" if number == self._right else f"{cell}{space}"
+            f"{space}{cell}" if number == self.right else f"{cell}{space}"
             for number, (cell, width) in enumerate(zip(cells, widths, strict=True))
             for space in [" " * (width - cell_len(cell))]
         ]
@@ -282,10 +276,8 @@ def audit_text(report: AuditReport) -> RenderableType:
     ]
     parts: list[RenderableType] = [verdict, *losses, *_counts_by_saga(report)]
     if report.totals:
-        totals = make_table("total", "value", numbers=("value",))
-        for name, value in report.totals.items():
-            totals.add_row(name, f"{value:,}")
-        parts.append(totals)
+        rows = [(name, f"{value:,}") for name, value in report.totals.items()]
+        parts.append(make_table("total", "value", rows=rows, numbers=("value",)))
     for title, one in (("worst", report.worst_violation), ("first", report.first_violation)):
         if one is not None:
             parts.append(
@@ -345,15 +337,11 @@ def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
     if len(sagas) <= 1:
         return [total]
     counts_of = ("committed", "aborted", "open")
-    table = make_table("saga", *counts_of, numbers=counts_of)
-    for name, counts in sorted(sagas.items()):
-        table.add_row(
-            name or "(cancelled before it was submitted)",
-            f"{counts.committed:,}",
-            f"{counts.aborted:,}",
-            f"{counts.open:,}",
-        )
-    return [total, table]
+    rows = [
+        (name or "(cancelled before it was submitted)", *map(number, astuple(counts)))
+        for name, counts in sorted(sagas.items())
+    ]
+    return [total, make_table("saga", *counts_of, rows=rows, numbers=counts_of)]
 
 
 def _or_dash(value: Any) -> str:

@@ -20,6 +20,7 @@ from raytx.orchestrator.admin.timeline import (
     TimelineEvent,
     lanes,
     timeline,
+    times_of,
     tracebacks_of,
 )
 from raytx.orchestrator.cli.options import (
@@ -152,19 +153,9 @@ def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
     """
     rows, reasons, shown = [], [], set[str]()
     for one in events:
-        after = (
-            f"{'+' if one.at_ms >= began_ms else '-'}{format_duration(abs(one.at_ms - began_ms))}"
-        )
-        rows.append(
-            (
-                _clock(one.at_ms, began_ms),
-                after,
-                one.source,
-                one.step,
-                str(one.attempts or ""),
-                one.what,
-            )
-        )
+        after = f"{'+' if one.at_ms >= began_ms else ''}{format_duration(one.at_ms - began_ms)}"
+        tries = str(one.attempts or "")
+        rows.append((_clock(one.at_ms, began_ms), after, one.source, one.step, tries, one.what))
         reasons.append(f"{one.code}  {'' if one.message in shown else one.message}".strip())
         shown.add(one.message)
     return ReasonLines(
@@ -191,27 +182,15 @@ class Waterfall:
 
     def __init__(self, view: Timeline, now_ms: int) -> None:
         self._view, self._lanes = view, lanes(view, now_ms)
-        times = {
-            time
-            for lane in self._lanes
-            for span in lane.spans
-            for time in (span.from_ms, span.to_ms)
-        }
-        times |= {time for lane in self._lanes for time in lane.parked_ms}
-        times |= {view.began_ms, view.decided_ms or view.began_ms, view.ended_ms or view.began_ms}
-        self._times = {max(time, view.began_ms) for time in times}
+        self._times = times_of(view, self._lanes)
 
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+    def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         """Render for the console's width, without Unicode where it has none."""
         plain = not options.encoding.lower().startswith("utf")
-        longest = [
-            max((len(text) for text in texts), default=0)
-            for texts in ([one.step for one in self._lanes], [one.service for one in self._lanes])
-        ]
-        yield self._bars(
-            min(max(options.max_width - _OTHER_COLUMNS - sum(longest), BAR_MIN), BAR_MAX),
-            plain=plain,
-        )
+        names = max((len(one.step) for one in self._lanes), default=0)
+        names += max((len(one.service) for one in self._lanes), default=0)
+        room = options.max_width - _OTHER_COLUMNS - names
+        yield self._bars(min(max(room, BAR_MIN), BAR_MAX), plain=plain)
 
     def _bars(self, width: int, *, plain: bool) -> RenderableType:
         # Every phase gets a column, however short it was; the last ones need room for that.
@@ -229,7 +208,7 @@ class Waterfall:
             table.add_row(
                 Text(lane.step),
                 Text(lane.service),
-                _bar(lane, scale, width, self._view.began_ms, plain=plain),
+                _bar(lane, scale, width, plain=plain),
                 *self._details(step),
             )
         return Group(table, self._legend(compressed=scale.compressed, plain=plain))
@@ -238,7 +217,7 @@ class Waterfall:
         """Mark when it was decided and ended; where these are close, one label is on the left."""
         decision = self._view.decision
         decided, ended = (
-            scale.column(max(at_ms, self._view.began_ms)) if at_ms else None
+            scale.column(at_ms) if at_ms else None
             for at_ms in (self._view.decided_ms, self._view.ended_ms)
         )
         if decided is None:
@@ -264,8 +243,9 @@ class Waterfall:
         )
         done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
         done = f"+{format_duration(done_ms - began_ms)}" if done_ms else ""
+        is_parked = any(one.step == step.step for one in self._view.parked)
         waits = any(one.step == step.step for one in self._view.waiting)
-        mark = "parked" if self._is_parked(step.step) else "waiting" if waits else ""
+        mark = "parked" if is_parked else "waiting" if waits else ""
         state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
         return [
             Text(f"+{format_duration(step.prepared_ms - began_ms)}" if voted else ""),
@@ -273,9 +253,6 @@ class Waterfall:
             Text(str(step.attempts or "")),
             Text(state),
         ]
-
-    def _is_parked(self, step: str) -> bool:
-        return any(one.step == step for one in self._view.parked)
 
     def _legend(self, *, compressed: bool, plain: bool) -> Text:
         present = {span.phase for lane in self._lanes for span in lane.spans}
@@ -292,14 +269,14 @@ class Waterfall:
         return legend
 
 
-def _bar(lane: Lane, scale: Scale, width: int, began_ms: int, *, plain: bool) -> Text:
+def _bar(lane: Lane, scale: Scale, width: int, *, plain: bool) -> Text:
     cells: list[tuple[str, str]] = [(" ", "")] * width
     cursor = 0
     for span in lane.spans:
-        first = max(scale.column(max(span.from_ms, began_ms)), cursor)
-        last = max(scale.column(max(span.to_ms, began_ms)), first + (span.phase is not Phase.WAIT))
+        first = max(scale.column(span.from_ms), cursor)
+        last = max(scale.column(span.to_ms), first + (span.phase is not Phase.WAIT))
         cursor = min(last, width)
         cells[first:cursor] = [(_GLYPHS[span.phase][plain], _STYLES[span.phase])] * (cursor - first)
     for at_ms in lane.parked_ms:
-        cells[min(scale.column(max(at_ms, began_ms)), width - 1)] = _PARKED
+        cells[min(scale.column(at_ms), width - 1)] = _PARKED
     return Text.assemble(*cells[:width])

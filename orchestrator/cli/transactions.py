@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
+from msgspec.structs import asdict
 from rich.table import Table
 from rich.text import Text
 
@@ -49,9 +50,9 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.transaction_log.reader import TransactionSummary
 
-# Terminals of at least so many columns have room for every column, or for all but one.
 WIDE = 130
-MIDDLE = 100
+# The terminal width from which a column is shown.
+_WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100}
 # Narrower ones show the first digits of an id: its time and partition, which few transactions
 # share. Every command accepts them.
 ID_CHARS = 14
@@ -98,36 +99,21 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
         now_ms: Unix ms, for their age.
         width: columns of the terminal.
     """
-    cells: dict[str, Callable[[TransactionSummary], Text]] = {
-        "transaction": lambda one: Text(
-            one.transaction if width >= WIDE else one.transaction[:ID_CHARS]
-        ),
+    is_wide = width >= WIDE
+    cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
+        "transaction": lambda one: one.transaction if is_wide else one.transaction[:ID_CHARS],
         "state": _state,
-        "saga": lambda one: Text(
-            f"{one.saga} v{one.version}" if width >= WIDE or one.version > 1 else one.saga
-        ),
-        "business key": lambda one: Text(redact(one.business_key) or "-"),
-        "began": lambda one: Text(iso(one.began_ms)),
-        "age": lambda one: Text(format_duration(max(now_ms - one.began_ms, 0))),
-        "code": lambda one: Text(", ".join(dict.fromkeys(code for code, _ in _reasons(one)))),
-        "service/step": lambda one: Text(
-            ", ".join(dict.fromkeys(step for _, step in _reasons(one)))
-        ),
+        "saga": lambda one: one.saga + (f" v{one.version}" if is_wide or one.version > 1 else ""),
+        "business key": lambda one: redact(one.business_key) or "-",
+        "began": lambda one: iso(one.began_ms),
+        "age": lambda one: format_duration(max(now_ms - one.began_ms, 0)),
+        "code": lambda one: ", ".join(dict.fromkeys(code for code, _ in _reasons(one))),
+        "service/step": lambda one: ", ".join(dict.fromkeys(step for _, step in _reasons(one))),
     }
-    omitted = (
-        set()
-        if width >= WIDE
-        else {"began"}
-        if width >= MIDDLE
-        else {"began", "age", "service/step"}
+    headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
+    return output.make_table(
+        *headers, rows=([cells[name](one) for name in headers] for one in found)
     )
-    headers = [name for name in cells if name not in omitted]
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for header in headers:
-        table.add_column(header, no_wrap=header in {"transaction", "state", "age"}, overflow="fold")
-    for one in found:
-        table.add_row(*(cells[header](one) for header in headers))
-    return table
 
 
 def _summary_json(one: TransactionSummary) -> dict[str, Any]:
@@ -210,40 +196,22 @@ def _print_change(change: Change, *, as_json: bool) -> None:
             "sequence": record.sequence,
         }
         if as_json:
-            typer.echo(json.dumps({"time": iso(event.at_ms), **_event_json(event), **transaction}))
+            plain = {name: value for name, value in asdict(event).items() if name != "source"}
+            typer.echo(json.dumps({"time": iso(event.at_ms), **plain, **transaction}))
         else:
             console.print(_line(event, transaction), soft_wrap=True)
-
-
-def _event_json(event: TimelineEvent) -> dict[str, Any]:
-    return {
-        "at_ms": event.at_ms,
-        "what": event.what,
-        "step": event.step,
-        "service": event.service,
-        "attempts": event.attempts,
-        "code": event.code,
-        "message": event.message,
-    }
 
 
 def _line(event: TimelineEvent, transaction: dict[str, Any]) -> Text:
     style = next((style for word, style in _STYLES.items() if word in event.what), "")
     line = Text.assemble(f"{iso(event.at_ms)}  {transaction['transaction']}  ", (event.what, style))
-    for part in _details(event):
-        line.append(part)
+    if event.step:
+        line.append(f"  {event.service + '/' if event.service else ''}{event.step}")
+    line.append(f"  {event.code}" if event.code else "")
+    line.append(f": {event.message}" if event.message else "")
     if transaction["business_key"]:
         line.append(f"  ({transaction['business_key']})", "dim")
     return line
-
-
-def _details(event: TimelineEvent) -> Iterator[str]:
-    if event.step:
-        yield f"  {event.service + '/' if event.service else ''}{event.step}"
-    if event.code:
-        yield f"  {event.code}"
-    if event.message:
-        yield f": {event.message}"
 
 
 def audit(

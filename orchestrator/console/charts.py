@@ -12,7 +12,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import format_duration, plain_number, short_number
-from raytx.orchestrator.admin.timeline import Phase, Scale, lanes
+from raytx.orchestrator.admin.timeline import Phase, Scale, lanes, times_of
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
 if TYPE_CHECKING:
@@ -253,51 +253,34 @@ def picture(found: Timeline, now_ms: int) -> Picture:
     drawn = lanes(found, now_ms)
     until_ms = found.ended_ms or max(now_ms, found.began_ms)
     decided_ms = found.decided_ms or until_ms
-    times = {found.began_ms, decided_ms, until_ms}
-    times |= {time for lane in drawn for span in lane.spans for time in (span.from_ms, span.to_ms)}
-    times |= {time for lane in drawn for time in lane.parked_ms}
-    times = {max(time, found.began_ms) for time in times}
-    pen = _Pen(found.began_ms, Scale(times, TIMELINE_WIDTH - _BAR_MIN))
-    whole = [pen.bar(found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
+    times = times_of(found, drawn) | {until_ms}
+    scale = Scale(times, TIMELINE_WIDTH - _BAR_MIN)
+    whole = [_bar(scale, found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
     if found.decided_ms:
-        whole.append(pen.bar(decided_ms, until_ms, "end", going=not found.ended_ms))
-    steps = [DrawnLane(lane.step, lane.service, pen.bars(lane), pen.marks(lane)) for lane in drawn]
+        whole.append(_bar(scale, decided_ms, until_ms, "end", going=not found.ended_ms))
+    steps = [_drawn_lane(scale, lane, found.began_ms) for lane in drawn]
     present = {span.phase for lane in drawn for span in lane.spans}
     return Picture(
         [DrawnLane("transaction", "log", whole, []), *steps],
         [phase.value for phase in Phase if phase in present],
         format_duration(max(times) - found.began_ms),
-        pen.scale.compressed,
+        scale.compressed,
     )
 
 
-class _Pen:
-    """Draws spans of time as bars in thousandths of the timeline's width."""
+def _drawn_lane(scale: Scale, lane: Lane, began_ms: int) -> DrawnLane:
+    bars = [_bar(scale, one.from_ms, one.to_ms, one.phase, going=one.going) for one in lane.spans]
+    marks = [
+        Bar(scale.column(at), _BAR_MIN, "parked", f"parked after {format_duration(at - began_ms)}")
+        for at in lane.parked_ms
+    ]
+    return DrawnLane(lane.step, lane.service, bars, marks)
 
-    def __init__(self, began_ms: int, scale: Scale) -> None:
-        self._began_ms, self.scale = began_ms, scale
 
-    def bar(self, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:
-        x, end = (self.scale.column(max(at_ms, self._began_ms)) for at_ms in (from_ms, to_ms))
-        title = f"{kind} {format_duration(max(to_ms - from_ms, 0))}{' so far' if going else ''}"
-        return Bar(x, max(end - x, _BAR_MIN), f"{kind} going" if going else kind, title)
-
-    def bars(self, lane: Lane) -> list[Bar]:
-        return [
-            self.bar(span.from_ms, span.to_ms, span.phase.value, going=span.going)
-            for span in lane.spans
-        ]
-
-    def marks(self, lane: Lane) -> list[Bar]:
-        return [
-            Bar(
-                self.scale.column(max(at_ms, self._began_ms)),
-                _BAR_MIN,
-                "parked",
-                f"parked after {format_duration(max(at_ms - self._began_ms, 0))}",
-            )
-            for at_ms in lane.parked_ms
-        ]
+def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:
+    x, end = scale.column(from_ms), scale.column(to_ms)
+    title = f"{kind} {format_duration(max(to_ms - from_ms, 0))}{' so far' if going else ''}"
+    return Bar(x, max(end - x, _BAR_MIN), f"{kind} going" if going else str(kind), title)
 
 
 def axis_end(value: float) -> float:

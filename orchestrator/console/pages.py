@@ -21,17 +21,20 @@ from raytx.orchestrator.admin.number_text import (
     format_duration,
     local_time,
     number,
+    plural,
     size,
     zone_label,
     zone_of,
 )
+from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
 from raytx.orchestrator.console.charts import picture, plots
 from raytx.orchestrator.console.connection import ConnectionState
-from raytx.orchestrator.console.queries import LIMIT_MAX, PARKED_MAX, TEXT_LENGTH_MAX, filters_of
+from raytx.orchestrator.console.queries import LIMIT_MAX, TEXT_LENGTH_MAX, filters_of
 from raytx.orchestrator.console.security import NAME_DEFAULT
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -189,20 +192,22 @@ def transactions(site: Site, request: Request) -> Response:
 
 def transaction(site: Site, request: Request) -> Response:
     """One transaction: why it failed, what can be done, and where its time went."""
-    found = site.queries.timeline(request.path_params["transaction"])
+    found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
     return site.render(
         request,
         "transaction.html",
         found=found,
-        tracebacks=site.queries.tracebacks(found),
+        tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
         picture=picture(found, site.now_ms()),
     )
 
 
 def parked(site: Site, request: Request) -> Response:
     """The steps that need an operator."""
-    found, more = site.queries.parked()
-    return site.render(request, "parked.html", found=found, more=more, shown=PARKED_MAX)
+    found = site.queries.find(TransactionQuery(parked=True, limit=LIMIT_MAX + 1))
+    steps = [(one, step) for one in found[:LIMIT_MAX] for step in one.parked_steps]
+    more = len(found) > LIMIT_MAX
+    return site.render(request, "parked.html", found=steps, more=more, shown=LIMIT_MAX)
 
 
 def services(site: Site, request: Request) -> Response:
@@ -252,7 +257,7 @@ def operator_actions(site: Site, request: Request) -> Response:
 def _headline(alerts: list[Alert]) -> str:
     problems = sum(one.severity != "info" for one in alerts)
     if problems:
-        return f"{problems} problem{'s' if problems > 1 else ''}"
+        return plural(problems, "problem")
     return "Connecting" if alerts else "No problems"
 
 

@@ -14,7 +14,6 @@ import msgspec
 
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
-from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -29,13 +28,10 @@ from raytx.orchestrator.values.redaction import redact
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raytx.orchestrator.admin.timeline import Timeline
     from raytx.orchestrator.core.records import Pause
     from raytx.orchestrator.runtime.app import App
     from raytx.orchestrator.storage.log_rows import StoredAct
-    from raytx.orchestrator.telemetry.event_log import Traceback
 
-PARKED_MAX = 200
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200
 TEXT_LENGTH_MAX = 256
@@ -51,19 +47,6 @@ BULK_ACTIONS = {"retry": "open", "cancel": "preparing"}
 
 _TEXTS = ("state", "saga", "code", "service", "key", "since", "until", "zone")
 _DAYS_AGO = {"today": 0, "yesterday": 1}
-
-
-class ParkedStep(NamedTuple):
-    """A step that needs an operator, with its transaction; texts are redacted."""
-
-    transaction: str
-    saga: str
-    state: str
-    business_key: str
-    step: str
-    code: str
-    message: str
-    at_ms: int
 
 
 class Brief(NamedTuple):
@@ -145,7 +128,7 @@ class Queries:
         Raises:
             DefiniteError: E_INVALID_INPUT, E_STORE_REFUSED.
         """
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return [_redacted(one) for one in log.find(query)]
 
     def actions_for(self, filters: Filters) -> list[str]:
@@ -173,7 +156,7 @@ class Queries:
 
     def search(self, text: str) -> list[str]:
         """Ids of the transactions with an id, its beginning, or a key; the newest first."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return log.named(text)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
@@ -182,7 +165,7 @@ class Queries:
         Raises:
             DefiniteError: E_INVALID_INPUT: there is no such saga or service.
         """
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return correct_names(
                 query,
                 log,
@@ -191,53 +174,22 @@ class Queries:
 
     def unknown_code_hint(self, code: str) -> str:
         """If no transaction has a code: which codes there are; otherwise ""."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return unknown_code_hint(code, log)
-
-    def timeline(self, transaction: str) -> Timeline:
-        """One transaction with its steps and events, redacted.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, E_UNKNOWN, E_STORE_REFUSED.
-        """
-        return timeline(self.place.path, self.app, transaction)
-
-    def tracebacks(self, found: Timeline) -> list[Traceback]:
-        """The last traceback of every step that raised, unless the transaction has committed."""
-        return tracebacks_of(found, self.place.path / "logs")
-
-    def parked(self) -> tuple[list[ParkedStep], bool]:
-        """The parked steps of the newest transactions, and whether there are more."""
-        found = self.find(TransactionQuery(parked=True, limit=PARKED_MAX + 1))
-        steps = [
-            ParkedStep(
-                one.transaction,
-                one.saga,
-                one.state,
-                one.business_key,
-                parked.step,
-                parked.code,
-                parked.message,
-                parked.at_ms,
-            )
-            for one in found[:PARKED_MAX]
-            for parked in one.parked_steps
-        ]
-        return steps, len(found) > PARKED_MAX
 
     def operator_actions(self, limit: int) -> list[StoredAct]:
         """What operators did, the newest first."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return log.acts(limit=limit)
 
     def pauses(self) -> list[Pause]:
         """What is paused, by whom and why."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return log.pauses().paused
 
     def briefs(self, transactions: Sequence[str]) -> dict[str, Brief]:
         """These transactions by id, without those that the log does not have."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             found = log.load([], transactions)
         return {
             one.begun.transaction: Brief(
@@ -253,7 +205,7 @@ class Queries:
 
     def log_facts(self) -> LogFacts:
         """Totals of the transaction log; cheap however long it is."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return LogFacts(log.last_record, log.open_count(), log.watermark_ms, log.epochs())
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
@@ -267,13 +219,16 @@ class Queries:
             return observe(self.place, record, actors)
         # Files that no deployment has served yet
         now_ms = time.time_ns() // 1_000_000
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return Observed(
                 actors=actors,
                 backlog=log.backlog(now_ms),
                 now_ms=now_ms,
                 losses=self.place.losses(),
             )
+
+    def _log(self) -> closing[LogReader]:
+        return closing(LogReader(self.place.read_log()))
 
 
 def _redacted(one: TransactionSummary) -> TransactionSummary:

@@ -35,22 +35,9 @@ FILE_READ_BYTES_MAX = 16 * 1024 * 1024
 READ_BYTES_MAX = 64 * 1024 * 1024
 _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
 _OFF = 100
-# Fields of every line; another field of the same name gets a "_" at its end.
-_FIXED = frozenset(
-    {
-        "time",
-        "level",
-        "role",
-        "pid",
-        "event",
-        "transaction",
-        "service",
-        "step",
-        "status",
-        "attempt",
-        "code",
-    }
-)
+# The fields of every line. Another field with one of these names gets a trailing underscore.
+_DEFAULTS = {"transaction": "", "service": "", "step": "", "status": "", "attempt": 0, "code": ""}
+_FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
 
 
 class _Sinks:
@@ -77,12 +64,7 @@ def configure_logging(
     Raises:
         OSError: the file cannot be created (definite).
     """
-    # 0 is loguru's own handler for stderr.
-    for handler in (*_Sinks.handlers, 0):
-        try:
-            logger.remove(handler)
-        except ValueError:
-            continue
+    _remove_handlers()
     handlers = []
     on = level.value in _LEVELS
     if on and stderr:
@@ -103,9 +85,7 @@ def redact_user_lines() -> None:
     A service's handlers run in the command's process when it judges a load or tests a saga, and may
     log through loguru.
     """
-    for handler in (*_Sinks.handlers, 0):
-        with contextlib.suppress(ValueError):
-            logger.remove(handler)
+    _remove_handlers()
     handler = logger.add(_to_stderr, level="INFO", format=_as_text, backtrace=False, diagnose=False)
     _Sinks.role, _Sinks.handlers = "client", (handler,)
 
@@ -159,21 +139,19 @@ def log_event(
     logger.opt(depth=1).bind(raytx={**known, **extra}).log(level, event)
 
 
+def _remove_handlers() -> None:
+    # Handler 0 is loguru's default, which writes to stderr.
+    for handler in (*_Sinks.handlers, 0):
+        with contextlib.suppress(ValueError):
+            logger.remove(handler)
+
+
 def _fields_of(record: Record) -> dict[str, Any]:
     """An event's fields; a line that user code wrote through loguru becomes the event "log"."""
     own = record["extra"].get("raytx")
     if isinstance(own, dict):
         return own
-    fields = {
-        "event": "log",
-        "transaction": "",
-        "service": "",
-        "step": "",
-        "status": "",
-        "attempt": 0,
-        "code": "",
-        "message": redact(record["message"]),
-    }
+    fields = {"event": "log", **_DEFAULTS, "message": redact(record["message"])}
     failure = record["exception"]
     if failure is not None and failure.type is not None:
         fields["error"] = redact(f"{failure.type.__name__}: {failure.value}")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metric_names import (
@@ -68,7 +68,7 @@ class Exporter:
         sink: where they are exported to.
     """
 
-    def __init__(self, labels: Labels, gather: Callable[[], dict[str, Any]], sink: Sink) -> None:
+    def __init__(self, labels: Labels, gather: Callable[[], dict[str, Any]], sink: RaySink) -> None:
         self._labels, self._gather, self._sink = labels, gather, sink
         # The total of each counter when it was last exported.
         self._exported: dict[tuple[str, ...], float] = {}
@@ -125,40 +125,26 @@ def samples(metrics: dict[str, list[dict[str, Any]]]) -> Iterator[tuple[str, Lab
                 yield PREFIX + name, labels, series["value"], metric.type is Type.COUNTER
 
 
-class Sink(Protocol):
-    """Where metrics are exported to."""
-
-    def add(self, name: str, labels: Labels, amount: float) -> None:
-        """Raise a counter."""
-
-    def set(self, name: str, labels: Labels, value: float) -> None:
-        """Set a gauge."""
-
-
 class RaySink:
-    """Exports to Ray's metrics, from a worker process of Ray; creates each metric at first use."""
+    """Passes samples to Ray's metrics API, creating each metric when it is first used."""
 
     def __init__(self) -> None:
-        # Commands import this module too, and need not wait for Ray's import
-        from ray.util.metrics import Counter, Gauge  # noqa: PLC0415
-
-        self._new_counter, self._new_gauge = Counter, Gauge
-        self._counters: dict[str, Any] = {}
-        self._gauges: dict[str, Any] = {}
+        self._metrics: dict[str, Any] = {}
 
     def add(self, name: str, labels: Labels, amount: float) -> None:
-        """Raise a counter."""
-        counter = self._counters.get(name)
-        if counter is None:
-            counter = self._counters[name] = self._new_counter(name, *_described(name))
-        counter.inc(amount, labels)
+        self._metric("Counter", name).inc(amount, labels)
 
     def set(self, name: str, labels: Labels, value: float) -> None:
-        """Set a gauge."""
-        gauge = self._gauges.get(name)
-        if gauge is None:
-            gauge = self._gauges[name] = self._new_gauge(name, *_described(name))
-        gauge.set(value, labels)
+        self._metric("Gauge", name).set(value, labels)
+
+    def _metric(self, kind: str, name: str) -> Any:
+        if name not in self._metrics:
+            # Commands import this module too, and should not wait for Ray's import.
+            from ray.util import metrics  # noqa: PLC0415
+
+            about, labels = described(name.removeprefix(PREFIX))
+            self._metrics[name] = getattr(metrics, kind)(name, about, (*labels, ACTOR, DEPLOYMENT))
+        return self._metrics[name]
 
 
 def _histogram(
@@ -174,9 +160,3 @@ def _histogram(
             yield f"{base}_bucket", {**labels, BUCKET_LABEL: str(bound)}, below, True
     yield f"{base}_sum", labels, series["sum"], True
     yield f"{base}_count", dict(labels), series["count"], True
-
-
-def _described(name: str) -> tuple[str, tuple[str, ...]]:
-    """A metric's description and labels."""
-    about, labels = described(name.removeprefix(PREFIX))
-    return about, (*labels, ACTOR, DEPLOYMENT)

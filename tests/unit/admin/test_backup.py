@@ -85,6 +85,7 @@ def copied(sales: Sales, to: Path) -> AuditReport:
     return audit(to, app)
 
 
+@pytest.mark.slow
 def test_every_backup_of_a_shop_that_sells_passes_the_audit(
     sales: Sales, sell_between, tmp_path: Path
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -44,7 +45,7 @@ def test_a_summary_as_text_and_as_json(run, data: Path, tmp_path: Path) -> None:
     done = run(tmp_path / "one", "--data", data)
     assert done.exit_code == 0, done.stderr
     assert done.stdout.startswith(f"backup of {data} at 20")
-    assert "0 transactions; 0.2 MiB in 0." in done.stdout
+    assert re.search(r"0 transactions; \d{3} KiB in ", done.stdout)
     plain = json.loads(run(tmp_path / "two", "--data", data, "--json").stdout)
     assert (plain["backup"], plain["source"]) == (str(tmp_path / "two"), str(data))
     assert (plain["transactions"], plain["open"]) == (0, 0)

@@ -136,7 +136,7 @@ def test_list_filters(run, with_transactions, options, expected):
         (["--older-than", "yesterday"], "--older-than"),
         (["--older-than", "5"], "90s, 15m"),
         (["--state", "done"], "--state must be"),
-        (["--older-than", "5m", "--until", "1m"], "give one of them"),
+        (["--older-than", "5m", "--until", "1m"], "use only one of them"),
     ],
 )
 def test_list_refuses(run, with_transactions, options, told):
