@@ -1,8 +1,8 @@
 """The audit: checks every transaction against the log and all ledgers.
 
-It trusts nothing but these files. It reads the log and every ledger in the order of transaction
-ids, judges one transaction at a time, and runs each service's own conservation checks. It works
-with the deployment up or down; while it is up, the report says what could not be checked.
+It reads the log and the ledgers in id order, judges one transaction at a time, and runs each
+service's conservation checks. It trusts nothing but the databases. It works whether or not the
+deployment is running; if it is, the report lists anything that could not be checked.
 """
 
 from __future__ import annotations
@@ -47,15 +47,13 @@ _DECIDED: Final = frozenset(State) - {State.PREPARING}
 
 
 class SagaCounts(msgspec.Struct):
-    """How many transactions of one saga there are."""
-
     committed: int = 0
     aborted: int = 0
     open: int = 0
 
 
 class AssertedStep(msgspec.Struct, frozen=True):
-    """A step that an operator has resolved; reported, but no violation."""
+    """A step that an operator has resolved. It is reported, but is not a violation."""
 
     transaction: str
     step: str
@@ -66,28 +64,20 @@ class AssertedStep(msgspec.Struct, frozen=True):
 
 
 class AuditReport(msgspec.Struct):
-    """What an audit found.
+    """The result of an audit. Open and parked transactions are not violations.
 
     Attributes:
-        ok: whether there is no violation. Open and parked transactions are no violations.
-        violations: how many there are.
-        by_check: violations of each check, also where there are none.
-        first_violation: the first one found: transactions are judged by age, then the services,
-            then the log.
-        worst_violation: the first one of the most serious check.
-        examples: up to ten of each check.
-        committed: transactions of the app's first saga.
-        aborted: transactions of the app's first saga.
-        open: transactions of any saga that have not ended.
-        parked: open transactions that need an operator.
-        parked_transactions: ids of these, up to a hundred.
-        asserted: steps that an operator has resolved and whose ledger does not agree yet; they do
-            not count as violations.
-        asserted_steps: up to a hundred of these, with who resolved them and why.
-        by_saga: counts by saga; keys that were cancelled before they were submitted count under "".
-        totals: the sums that the services report, by name.
-        left_out: what could not be checked, and why.
-        losses: what failovers and restores have lost; no violations, since the rest is consistent.
+        first_violation: transactions are checked oldest first, then the services, then the log.
+        worst_violation: the first violation of the most serious check.
+        examples: up to ten violations of each check.
+        committed: counts the app's first saga only, as does `aborted`.
+        parked_transactions: up to a hundred ids.
+        asserted: steps resolved by an operator whose ledger does not agree yet.
+        asserted_steps: up to a hundred of them.
+        by_saga: keys that were cancelled before they were submitted count under "".
+        totals: the sums that the services report.
+        left_out: checks that were skipped, with the reason.
+        losses: commits lost in failovers and restores; the remaining data is consistent.
     """
 
     ok: bool = True
@@ -111,7 +101,6 @@ class AuditReport(msgspec.Struct):
     losses: list[Loss] = msgspec.field(default_factory=list)
 
     def add(self, violation: Violation) -> None:
-        """Count a violation, and keep it as an example if there are few of its check."""
         self.ok = False
         self.violations += 1
         self.by_check[violation.check] += 1
@@ -124,22 +113,16 @@ class AuditReport(msgspec.Struct):
             self.worst_violation = violation
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for `--json`; the services' totals are also at the top level."""
+        """Return plain data for `--json`; the services' totals also appear at the top level."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
         return {**self.totals, **plain, "losses": [one._asdict() for one in self.losses]}
 
 
 def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditReport:
-    """Check every transaction of a data directory, with the deployment up or down.
-
-    Args:
-        data_dir: the deployment's data directory.
-        app: the deployed app; its sagas define which ledger rows a transaction must have.
-        progress: called from time to time with stage, transactions judged, and their total.
+    """Check every transaction of a deployment, running or not.
 
     Raises:
-        DefiniteError: E_DATA_DIR where there is none; E_STORE_REFUSED where a database cannot be
-            read.
+        DefiniteError: E_DATA_DIR if there is no data; E_STORE_REFUSED if a database is unreadable.
     """
     place = place_at(data_dir)
     if not place.exists():
@@ -180,15 +163,7 @@ def audit_snapshots(
     later: LogReader,
     progress: Progress | None = None,
 ) -> AuditReport:
-    """Check snapshots that were taken in the order of the arguments.
-
-    Args:
-        app: its sagas define which ledger rows a transaction must have.
-        earlier: the log before any ledger was opened.
-        ledgers: by service.
-        later: the log after the last ledger was opened.
-        progress: called from time to time with stage, transactions judged, and their total.
-    """
+    """Check snapshots that were opened in this order: `earlier`, `ledgers`, `later`."""
     progress = progress or (lambda *_: None)
     run = _Audit(app, earlier, ledgers, later)
     run.check_transactions(progress)
@@ -202,7 +177,7 @@ def audit_snapshots(
 
 
 class _Ledger:
-    """One ledger's rows, read in the same order as the log."""
+    """A cursor over one ledger's rows, in id order."""
 
     __slots__ = ("_report", "_rows", "head", "service")
 
@@ -213,7 +188,7 @@ class _Ledger:
         self.head: StepState | None = next(self._rows, None)
 
     def take(self, transaction: str) -> Iterator[Found]:
-        """Yield the rows of a transaction, whose id must be the lowest of all remaining ones."""
+        """Yield the rows of a transaction, which must have the lowest remaining id."""
         while self.head is not None and self.head.transaction == transaction:
             yield Found(self.service, self.head)
             self._advance(transaction)
@@ -230,7 +205,7 @@ class _Ledger:
 
 
 class _Audit:
-    """One pass over log and ledgers; its memory grows by 8 bytes for each transaction."""
+    """One pass over the log and the ledgers; it needs 8 bytes of memory per transaction."""
 
     def __init__(
         self, app: App, earlier: LogReader, ledgers: Mapping[str, LedgerReader], later: LogReader
@@ -259,7 +234,6 @@ class _Audit:
         self._purged_rows = 0
 
     def check_transactions(self, progress: Progress) -> None:
-        """Judge every transaction, and every ledger row without a transaction."""
         total = sum(self._later.counts().values())
         last = ""
         for summary in self._later.iterate():
@@ -280,7 +254,7 @@ class _Audit:
         progress("transactions", self.judged, total)
 
     def check_conservation(self, service: str, reader: LedgerReader) -> None:
-        """Run a service's own checks; a check that fails to run is a violation."""
+        """Run a service's own checks; a check that raises counts as a violation."""
         try:
             found = reader.audit()
         except RaytxError:
@@ -296,12 +270,10 @@ class _Audit:
             self.report.totals[name] = self.report.totals.get(name, 0) + amount
 
     def check_log(self) -> None:
-        """Check that the records are complete, undamaged, and agree with their index."""
         for text in self._later.verify():
             self.report.add(Violation(Check.TRANSACTION_LOG, "", text))
 
     def check_keys(self) -> None:
-        """Check that no two transactions have the same key."""
         # Comparing hashes needs little memory. Only keys with equal hashes are read again in full.
         hashes = sorted(self._keys)
         shared = {one for one, other in pairwise(hashes) if one == other}
@@ -315,7 +287,6 @@ class _Audit:
                 self.report.add(Violation(Check.UNIQUE_KEY, summary.transaction, text))
 
     def finish(self) -> AuditReport:
-        """Return the report, with what could not be checked."""
         report = self.report
         first = report.by_saga.get(self._first_saga, SagaCounts())
         report.committed, report.aborted = first.committed, first.aborted
@@ -413,7 +384,7 @@ class _Audit:
         return stored.state if stored is not None else None
 
     def _judge_unknown(self, below: str | None) -> None:
-        """Judge rows of transactions that the log does not have, up to an id; None = all."""
+        """Judge rows that have no transaction in the log, up to the id `below` (None: all)."""
         while True:
             heads = [one.head.transaction for one in self._ledgers if one.head is not None]
             lowest = min(heads, default=None)

@@ -1,8 +1,7 @@
-"""The rules of the audit: compares what the log says of one transaction with every ledger's rows.
+"""The audit's rules: pure functions that compare one transaction in the log with its ledger rows.
 
-The ledgers are read before the log, and transactions go on meanwhile. So the log is read twice,
-before and after the ledgers: a row is right if it fits any state that the transaction had in
-between. Pure functions.
+Transactions continue while the databases are being opened, so the log is read both before and after
+the ledgers. A row is valid if it fits any state that the transaction had in between.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class Check(StrEnum):
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One violation; `transaction` is "" where it concerns a whole database."""
+    """A failed check; `transaction` is "" if it concerns a whole database."""
 
     check: Check
     transaction: str
@@ -59,21 +58,12 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Found(NamedTuple):
-    """A ledger row, and the service whose ledger has it."""
-
     service: str
     row: StepState
 
 
 class Plan:
-    """Which ledger rows a transaction must have, by its saga's definition.
-
-    Attributes:
-        saga: its name.
-        steps: service and operation by step.
-        performs: names of the steps that are performed after the commit.
-        committed: the final row state of every step of a committed transaction.
-    """
+    """The ledger rows that a transaction must have, according to its saga."""
 
     __slots__ = ("committed", "performs", "saga", "steps")
 
@@ -123,12 +113,7 @@ _DECIDED_ROWS: Final = frozenset({"COMMITTED", "ROLLED_BACK", "DONE"})
 
 
 class Verdict(NamedTuple):
-    """The violations of one transaction.
-
-    Attributes:
-        violations: what was found.
-        moved: whether some row fits only an earlier state than the present one.
-    """
+    """A transaction's violations; `moved` means that a row fits only an earlier state."""
 
     violations: Sequence[Violation]
     moved: bool = False
@@ -147,19 +132,15 @@ def judge(
     purged: bool,
     resolved: Collection[str] = (),
 ) -> Verdict:
-    """Judge one transaction that the log has.
+    """Judge a transaction that is in the log.
 
     Args:
-        transaction: its id.
-        state: its present state in the log.
-        plan: of its saga; None where the app does not have that version, and then missing rows are
-            not noticed.
-        rows: its rows in all ledgers.
-        earlier: returns its state before the ledgers were opened; None = it had not begun. Called
-            only where the present state does not explain the rows.
-        purged: whether it is older than the watermark, so that rows may have been purged.
-        resolved: steps that an operator has resolved. Their services need not have acknowledged
-            yet, but a row that contradicts the decision is still a violation.
+        plan: None if the app lacks the saga's version; missing rows then go unnoticed.
+        earlier: returns the state before the ledgers were opened, or None if the transaction had
+            not begun. It is called only if the current state does not explain the rows.
+        purged: whether the transaction is older than the watermark, so its rows may be gone.
+        resolved: steps that an operator has resolved. Their services may still lag behind, but a
+            row that contradicts the decision remains a violation.
     """
     by_step = {found.row.step: found for found in rows}
     observed = {step: found.row.state for step, found in by_step.items()}
@@ -190,13 +171,10 @@ def judge(
 
 
 def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> list[Violation]:
-    """Judge the rows of a transaction that the log does not have.
+    """Judge the rows of a transaction that is not in the log.
 
-    Args:
-        transaction: its id.
-        rows: its rows in all ledgers.
-        purged: whether it is older than the watermark, so that the log may have purged it. The log
-            never purges a transaction for which something is held.
+    If it is older than the watermark (`purged`), the log may have deleted it. The log never deletes
+    a transaction for which a service still holds something.
     """
     violations = []
     for service, row in rows:

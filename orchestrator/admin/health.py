@@ -1,7 +1,6 @@
-"""What is wrong with a deployment, and what to do about it.
+"""Detects problems in a deployment and recommends what to do about them.
 
-`observe` reads the state of a deployment; `advise` judges it with one rule per problem. The rules
-are pure functions, and the console applies them too.
+`observe` reads the deployment's state, and `advise` applies one pure rule per problem.
 """
 
 from __future__ import annotations
@@ -37,8 +36,6 @@ SERVICE_ACTOR_PREFIX = "service-"
 
 
 class Severity(StrEnum):
-    """How bad a problem is."""
-
     # Something is refused, or makes no progress.
     BAD = "bad"
     # Somebody should look.
@@ -46,8 +43,6 @@ class Severity(StrEnum):
 
 
 class Advice(NamedTuple):
-    """One problem, and what to do about it."""
-
     severity: Severity
     what: str
     do: str
@@ -55,20 +50,12 @@ class Advice(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
-    """The state of a deployment, as `advise` judges it.
+    """The state of a deployment.
 
     Attributes:
-        actors: as `Deployment.statuses` returns them.
-        backlog: open transactions, counted from the transaction log.
-        now_ms: Unix time.
-        without_reserve: databases whose reserved space is used up: their disk is full, or was a
-            moment ago.
-        free_bytes: on the disk of the data directory; None: unknown.
-        unauthenticated: the address of a Ray cluster that other machines can reach without a
-            token; "" = none.
-        paused: descriptions of the sagas and services that an operator has paused.
-        losses: what failovers and restores of the database have lost.
-        unreadable: why the database does not answer this process; then only `actors` is known.
+        without_reserve: databases that have used up their reserved space on a full disk.
+        unauthenticated: the address of a Ray cluster that others can reach without a token.
+        unreadable: why the database cannot be read; only `actors` is known in that case.
     """
 
     actors: Sequence[Mapping[str, Any]]
@@ -85,16 +72,6 @@ class Observed:
 def observe(
     place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
 ) -> Observed:
-    """Read the present state of a deployment.
-
-    Args:
-        place: of the deployment.
-        record: of the deployment that runs there.
-        actors: their present statuses.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED: the log cannot be read.
-    """
     now_ms = time.time_ns() // 1_000_000
     try:
         with closing(LogReader(place.read_log())) as log:
@@ -116,27 +93,24 @@ def observe(
 
 
 def advise(observed: Observed) -> list[Advice]:
-    """Return all problems, the worst first; empty if there is none."""
+    """Return all problems, the worst first."""
     found = [advice for rule in RULES for advice in rule(observed)]
     return sorted(found, key=lambda advice: list(Severity).index(advice.severity))
 
 
 def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
-    """Return whether every actor serves and no problem is `bad`."""
     return all(actor["state"] == "serving" for actor in observed.actors) and not any(
         one.severity is Severity.BAD for one in advice
     )
 
 
 def describe_pause(pause: Pause) -> str:
-    """Describe what is paused, by whom, since when and why."""
     what = f"service {pause.service}" if pause.service else f"saga {pause.saga}"
     reason = f": {redact(pause.reason)}" if pause.reason else ""
     return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
 
 
 def describe_loss(loss: Loss) -> Advice:
-    """Say what a failover or a restore has lost, and what to do."""
     what = "may have lost commits; no running actor could count them"
     if loss.is_counted:
         what = f"lost {loss.decisions:,} decisions in {loss.turns:,} confirmed commits"
@@ -151,7 +125,6 @@ def describe_loss(loss: Loss) -> Advice:
 
 
 def database_away(observed: Observed) -> Iterator[Advice]:
-    """Report a database server that does not answer, or is full."""
     waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
     if waiting:
         yield Advice(
@@ -168,7 +141,6 @@ def database_away(observed: Observed) -> Iterator[Advice]:
 
 
 def lost_commits(observed: Observed) -> Iterator[Advice]:
-    """Report what the database has lost, the newest first; after a day as a warning."""
     for loss in reversed(observed.losses):
         if loss.is_recent(observed.now_ms):
             yield describe_loss(loss)
@@ -177,7 +149,6 @@ def lost_commits(observed: Observed) -> Iterator[Advice]:
 
 
 def unreachable(observed: Observed) -> Iterator[Advice]:
-    """Report actors that do not answer."""
     silent = _in_state(observed, "unreachable")
     if len(silent) == len(observed.actors) > 1:
         yield Advice(
@@ -197,7 +168,6 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
 
 
 def refused(observed: Observed) -> Iterator[Advice]:
-    """Report actors that have refused their database."""
     for actor in _in_state(observed, "refused"):
         yield Advice(
             Severity.BAD,
@@ -208,7 +178,6 @@ def refused(observed: Observed) -> Iterator[Advice]:
 
 
 def full_disk(observed: Observed) -> Iterator[Advice]:
-    """Report disks that are full, or nearly full."""
     for name in observed.without_reserve:
         yield Advice(
             Severity.BAD,
@@ -229,7 +198,6 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:
-    """Report services whose circuit breaker is open in any shard."""
     reports_of: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
     for actor in observed.actors:
         for service, report in (actor.get("breakers") or {}).items():
@@ -247,7 +215,6 @@ def breakers(observed: Observed) -> Iterator[Advice]:
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:
-    """Report transactions that are undecided although their deadline has passed."""
     count = observed.backlog.overdue
     if count:
         yield Advice(
@@ -259,7 +226,6 @@ def overdue(observed: Observed) -> Iterator[Advice]:
 
 
 def refusals(observed: Observed) -> Iterator[Advice]:
-    """Report sagas for which a shard has no room, and submits that were refused lately."""
     overloaded: dict[str, str] = {}
     latest: dict[str, tuple[int, str]] = {}
     counts = Counter[str]()
@@ -291,7 +257,6 @@ def refusals(observed: Observed) -> Iterator[Advice]:
 
 
 def recovering(observed: Observed) -> Iterator[Advice]:
-    """Report actors that are not ready yet."""
     for actor in _in_state(observed, "recovering"):
         detail = actor.get("detail")
         yield Advice(
@@ -303,7 +268,6 @@ def recovering(observed: Observed) -> Iterator[Advice]:
 
 
 def parked(observed: Observed) -> Iterator[Advice]:
-    """Report steps of decided transactions that cannot be finished without an operator."""
     at_least = "at least " if observed.backlog.parked_more else ""
     for (service, code), count in sorted(observed.backlog.parked.items()):
         where = f" at {service}" if service else ""
@@ -315,7 +279,6 @@ def parked(observed: Observed) -> Iterator[Advice]:
 
 
 def in_doubt(observed: Observed) -> Iterator[Advice]:
-    """Report services where steps have been prepared but undecided for too long."""
     for actor in observed.actors:
         count = int(total(actor.get("figures"), "in_doubt"))
         if count:
@@ -329,7 +292,6 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
 
 
 def unfinished(observed: Observed) -> Iterator[Advice]:
-    """Report decided transactions that some service has not committed or rolled back yet."""
     count = observed.backlog.unfinished
     if count:
         yield Advice(
@@ -343,7 +305,6 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
 
 
 def restarting(observed: Observed) -> Iterator[Advice]:
-    """Report actors that die repeatedly."""
     for actor in observed.actors:
         if (actor.get("restarts") or 0) >= RESTARTS_MAX:
             yield Advice(
@@ -355,13 +316,11 @@ def restarting(observed: Observed) -> Iterator[Advice]:
 
 
 def paused(observed: Observed) -> Iterator[Advice]:
-    """Report sagas and services that an operator has paused."""
     for what in observed.paused:
         yield Advice(Severity.WARN, f"paused: {what}", "`raytx resume` ends the pause")
 
 
 def unauthenticated(observed: Observed) -> Iterator[Advice]:
-    """Report a Ray cluster on which anybody who can reach it may run code."""
     if observed.unauthenticated:
         yield Advice(
             Severity.WARN,
@@ -427,12 +386,12 @@ def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
 
 
 def _log_role(actor: Mapping[str, Any]) -> str:
-    """Return the role that the names of an actor's log files begin with."""
+    """Return the prefix of an actor's log file names."""
     return str(actor["name"]).removeprefix(SERVICE_ACTOR_PREFIX)
 
 
 def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """The worst circuit breaker of every service among all shards; of equals the oldest."""
+    """Return each service's worst circuit breaker among the shards; the oldest wins a tie."""
     worst: dict[str, Mapping[str, Any]] = {}
     for status in statuses:
         for service, report in (status.get("breakers") or {}).items():

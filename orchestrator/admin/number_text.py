@@ -19,19 +19,14 @@ _SHORTENED_FROM = 10_000
 
 
 def plain_number(value: float, digits: int = 4) -> str:
-    """Return a number such as 1,234,567 or 0.00025; only decimals are rounded away.
-
-    Args:
-        value: the number.
-        digits: how many significant digits are kept at least.
-    """
+    """Format a number such as 1,234,567 or 0.00025, keeping at least `digits` digits."""
     if not math.isfinite(value) or abs(value) >= 10**digits:
         return f"{value:,.0f}"
     return format(Decimal(f"{value:.{digits}g}"), ",f")
 
 
 def short_number(value: float) -> str:
-    """Return a number for a narrow axis, such as 2,500, 300k or 1.25M."""
+    """Format a number for a narrow axis, such as 2,500, 300k or 1.25M."""
     if abs(value) < _SHORTENED_FROM:
         return plain_number(value)
     unit, prefix = next(one for one in _PREFIXES if abs(value) >= one[0])
@@ -84,7 +79,7 @@ def age(at_ms: int, now_ms: int) -> str:
 
 
 def zone_of(name: str) -> tzinfo:
-    """The time zone with an IANA name such as Europe/London; UTC if this machine has none."""
+    """Look up an IANA time zone such as Europe/London; unknown names mean UTC."""
     if name and len(name) <= _ZONE_LENGTH_MAX:
         try:
             return ZoneInfo(name)
@@ -94,13 +89,12 @@ def zone_of(name: str) -> tzinfo:
 
 
 def local_time(at_ms: int, zone: tzinfo, now_ms: int) -> str:
-    """A time with its zone, such as 13:05:11 CET; with the date unless it is today."""
+    """Format a time such as 13:05:11 CET, with the date unless it is today."""
     at, now = (datetime.fromtimestamp(ms / 1_000, zone) for ms in (at_ms, now_ms))
     day = "" if at.date() == now.date() else f"{at:%Y-%m-%d} "
     return f"{day}{at:%H:%M:%S} {zone_label(at)}"
 
 
 def zone_label(at: datetime) -> str:
-    """The abbreviation of a time's zone; UTC+03 where the zone has numbers only."""
     label = at.tzname() or ""
     return f"UTC{label}" if label[:1] in "+-" else label

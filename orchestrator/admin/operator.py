@@ -31,12 +31,12 @@ IDS_MAX = 10_000
 _RETRY_S = 0.1
 # The state of a transaction that the log does not have.
 _UNKNOWN_STATE = "unknown"
-# A query, or transaction ids; instead of an id also its first digits, or a key.
+# A query, or a list of ids, id prefixes and keys.
 Selection = TransactionQuery | list[str]
 
 
 class ActionStatus(StrEnum):
-    """What came of an operator action on one transaction."""
+    """The outcome of an operator action on one transaction."""
 
     DONE = "done"
     # Definite: nothing was changed.
@@ -59,8 +59,6 @@ class ActionResult(msgspec.Struct, frozen=True):
 
 
 class Selected(msgspec.Struct, frozen=True):
-    """A transaction, with its state when it was selected."""
-
     transaction: str
     saga: str
     state: str
@@ -70,7 +68,7 @@ class Operator:
     """Carries out operator actions on a deployment; thread-safe. Calls block until answered.
 
     Args:
-        client: of the deployment; the caller closes it.
+        client: a client of the deployment, which the caller must close.
         timeout_s: how long to wait for all answers to one action.
     """
 
@@ -79,7 +77,7 @@ class Operator:
         self._place = place_at(client.deployment.data_dir)
 
     def select(self, selection: Selection) -> list[Selected]:
-        """Return the selected transactions; those of a query the newest first.
+        """Return the selected transactions; a query returns the newest first.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
@@ -97,10 +95,10 @@ class Operator:
         """Retry waiting and parked steps now; a query without a state selects open transactions.
 
         Args:
-            selection: a query (its limit holds), or ids.
-            who: the operator.
-            reason: why.
-            dry_run: only return the transactions that are selected.
+            selection: a query (whose limit applies) or a list of ids.
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+            dry_run: return the selected transactions without changing them.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
@@ -117,10 +115,10 @@ class Operator:
         A query without a state selects undecided transactions.
 
         Args:
-            selection: a query (its limit holds), or ids.
-            who: the operator.
-            reason: why.
-            dry_run: only return the transactions that are selected.
+            selection: a query (whose limit applies) or a list of ids.
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+            dry_run: return the selected transactions without changing them.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
@@ -135,10 +133,10 @@ class Operator:
         The step then counts as what the transaction's decision requires.
 
         Args:
-            transaction: its id, its first digits, or a key.
+            transaction: an id, an id prefix or a key.
             step: name of the step.
-            who: the operator.
-            reason: what was done by hand.
+            who: the operator's name, stored with the action.
+            reason: a description of the manual fix.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
@@ -156,20 +154,19 @@ class Operator:
     def pause(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str
     ) -> bool:
-        """Refuse new transactions of a saga, or that need a service, until it is resumed.
+        """Reject new transactions of a saga, or those that need a service, until `resume`.
 
-        Open transactions continue. Nothing is prepared or performed at a paused service; commits
-        and rollbacks are.
+        Open transactions continue. A paused service receives commits and rollbacks, but no
+        new prepares or performs.
 
         Args:
-            saga: name of a saga,
-            service: or of a service.
-            who: the operator.
-            reason: why.
+            saga: the saga to pause; give either this or `service`.
+            service: the service to pause.
+            who: the operator's name, stored with the action.
+            reason: shown to rejected callers.
 
         Returns:
-            Whether it was not paused before. The pause is durable, and every shard that serves
-            follows it.
+            False if it was already paused. The pause is durable, and every shard has applied it.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
@@ -192,8 +189,8 @@ class Operator:
         """Return the stored operator actions, the newest first.
 
         Args:
-            transaction: only actions on it; "" = only pauses and resumptions.
-            limit: at most so many.
+            transaction: restricts the result to one transaction; "" selects pauses and resumes.
+            limit: the maximum number of actions.
         """
         with closing(LogReader(self._place.read_log())) as log:
             return log.acts(transaction, limit)
@@ -247,7 +244,7 @@ class Operator:
         return changed
 
     def _reload_pauses(self, shard: str) -> None:
-        """Have a shard read what is paused; wait for one that is restarting."""
+        """Make a shard reload the pauses, waiting for it if it is restarting."""
         until_s = time.monotonic() + self._timeout_s
         while True:
             try:
@@ -285,26 +282,15 @@ class Operator:
             raise unknown_name(what, name or "", known)
 
     def _call(self, actor: str, method: str, payload: bytes) -> bytes:
-        """Call a method of an actor.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: it may have been carried out.
-        """
         (answer,) = self._client.deployment.ask([(actor, method, payload)], self._timeout_s)
         if answer is None:
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"{actor} did not answer: repeat the command"
+                ErrorCode.UNREACHABLE, f"{actor} did not answer: run the command again"
             )
         return answer
 
 
 def select(log: LogReader, selection: Selection) -> list[Selected]:
-    """Return the selected transactions: of a query the newest first, of ids each once in order.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the field; E_UNKNOWN where a text matches no
-            transaction.
-    """
     if isinstance(selection, TransactionQuery):
         return [Selected(one.transaction, one.saga, one.state) for one in log.find(selection)]
     texts = dict.fromkeys(selection)
@@ -323,7 +309,7 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
 
 
 def _with_state(selection: Selection, state: str) -> Selection:
-    """Add a state to a query that has none, so that it selects what can be acted on."""
+    """Restrict a query without a state to the transactions that the action applies to."""
     if isinstance(selection, TransactionQuery) and selection.state is None:
         return msgspec.structs.replace(selection, state=state)
     return selection

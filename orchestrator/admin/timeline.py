@@ -1,7 +1,7 @@
-"""The timeline of one transaction: its log records and ledger rows, and a bar for each step.
+"""The timeline of one transaction: its log records, its ledger rows, and the spans of each step.
 
 Only writes have a stored time: a step's vote and its completion. The time at which a prepare was
-sent is not stored, so its span starts at the earliest possible time, when the steps before it had
+sent is not stored, so its span starts at the earliest possible time, when the preceding steps had
 voted.
 """
 
@@ -45,7 +45,7 @@ _ROW_FIELDS = ("operation", "state", "attempts", "code", "prepared_ms", "finishe
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
-    """One thing that happened; `at_ms` is the Unix time of the process that stored it."""
+    """An event; `at_ms` comes from the clock of the process that stored it."""
 
     at_ms: int
     # "log", or the service whose ledger has it.
@@ -63,7 +63,7 @@ Ranked = tuple[int, TimelineEvent]
 
 
 class StepView(msgspec.Struct, frozen=True):
-    """One step as its service's ledger has it; `state` is "" where the ledger has no row."""
+    """A step according to its ledger; `state` is "" if the ledger has no row."""
 
     step: str
     service: str
@@ -90,16 +90,10 @@ class StepView(msgspec.Struct, frozen=True):
 
 
 class Timeline(msgspec.Struct, frozen=True):
-    """A transaction as `raytx show` prints it, without secrets; times are Unix ms, 0 = not yet.
+    """A transaction with its secrets redacted; times are Unix ms, or 0 for "not yet".
 
-    Attributes:
-        decision: COMMIT, ABORT, or "" while it is undecided.
-        code: why it aborted; with message, service, step and attempts.
-        parked: steps that need an operator.
-        waiting: steps whose service has answered `NotYet`.
-        notes: what could not be read.
-        trace_id: of the distributed trace it belongs to, 32 hexadecimal digits; "" = none.
-        sampled: whether the trace is recorded.
+    `code`, `message`, `service`, `step` and `attempts` describe an abort. `waiting` lists the steps
+    whose service answered `NotYet`, and `notes` lists data that could not be read.
     """
 
     transaction: str
@@ -129,7 +123,6 @@ class Timeline(msgspec.Struct, frozen=True):
     waiting: list[Parked] = []
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for `--json`; every event also has its time as ISO 8601 in UTC."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
         plain["events"] = [{"time": iso(event["at_ms"]), **event} for event in plain["events"]]
         plain["parked"] = [
@@ -144,16 +137,11 @@ class Timeline(msgspec.Struct, frozen=True):
 
 
 def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
-    """Read one transaction's timeline from the files; works with the deployment up or down.
-
-    Args:
-        data_dir: the deployment's data directory.
-        app: the deployed app.
-        transaction: its id, its first digits, or a key; of several with the same key the newest.
+    """Read a timeline by id, id prefix or key. If several share the key, the newest is used.
 
     Raises:
-        DefiniteError: E_UNKNOWN where there is no such transaction; E_INVALID_INPUT where several
-            ids begin with these digits; E_STORE_REFUSED where the log cannot be read.
+        DefiniteError: E_UNKNOWN if nothing matches; E_INVALID_INPUT if the prefix is ambiguous;
+            E_STORE_REFUSED if the log is unreadable.
     """
     notes: list[str] = []
     with closing(LogReader(place_at(data_dir).read_log())) as log:
@@ -176,11 +164,6 @@ def join_timeline(
     transaction: str,
     notes: Sequence[str] = (),
 ) -> Timeline:
-    """Make the timeline from open stores.
-
-    Raises:
-        DefiniteError: E_UNKNOWN where the log has no such transaction.
-    """
     rows = [(name, row) for name, reader in ledgers.items() for row in reader.rows(transaction)]
     stored = log.stored(transaction)
     if stored is None:
@@ -219,12 +202,7 @@ def join_timeline(
 
 
 def tracebacks_of(found: Timeline, logs: Path) -> list[Traceback]:
-    """The last traceback of every step that raised, unless the transaction has committed.
-
-    Args:
-        found: the transaction.
-        logs: the directory of the event logs.
-    """
+    """Return the last traceback of each failed step, unless the failure no longer matters."""
     is_refused = found.code and found.code not in CATALOGUE
     if is_refused or (found.ended_ms and found.decision == "COMMIT"):
         return []
@@ -277,12 +255,6 @@ def _open_ledgers(place: Place, app: App, notes: list[str]) -> Iterator[tuple[st
 
 
 def _unknown(transaction: str, services: list[str]) -> DefiniteError:
-    """Make the error for a transaction that the log does not have.
-
-    Args:
-        transaction: its id.
-        services: those whose ledgers have rows of it.
-    """
     if services:
         text = (
             f"the log has no transaction {transaction}, but the ledgers of {', '.join(services)} "
@@ -361,8 +333,6 @@ def _json(value: Any) -> Any:
 
 
 class Phase(StrEnum):
-    """What a step does during a span."""
-
     # For the steps before it.
     WAIT = "waits"
     # From when the prepare could be sent to the stored vote.
@@ -376,7 +346,7 @@ class Phase(StrEnum):
 
 
 class Span(msgspec.Struct, frozen=True):
-    """A part of a step's time, in Unix ms; `going` where it has not ended yet."""
+    """One phase of a step; `going` means that it has not ended yet."""
 
     phase: Phase
     from_ms: int
@@ -385,8 +355,6 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class Lane(msgspec.Struct, frozen=True):
-    """One step's spans in the order of time, and when it was parked, in Unix ms."""
-
     step: str
     service: str
     spans: list[Span]
@@ -450,14 +418,14 @@ def _voted_yes(step: StepView) -> bool:
 
 
 def _span(phase: Phase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
-    """Return a span up to its own end, or to what cut it off; without either it is still going."""
+    """Return a span that ends at `to_ms`, or else at `cut_ms`; with neither, it is ongoing."""
     if to_ms or cut_ms:
         return Span(phase, from_ms, max(to_ms or cut_ms, from_ms))
     return Span(phase, from_ms, max(now_ms, from_ms), going=True)
 
 
 def _without_overlaps(spans: Iterable[Span]) -> list[Span]:
-    """Begin each span where the one before it ended: the clocks of processes differ."""
+    """Start each span no earlier than the previous one ends, since clocks differ."""
     found: list[Span] = []
     for span in spans:
         from_ms = max(span.from_ms, found[-1].to_ms) if found else span.from_ms
@@ -466,15 +434,7 @@ def _without_overlaps(spans: Iterable[Span]) -> list[Span]:
 
 
 class Scale:
-    """Maps times to columns; shortens long gaps where one of them would leave no room.
-
-    Args:
-        times: every time to show, in Unix ms.
-        width: columns.
-
-    Attributes:
-        compressed: whether gaps are shortened, so that columns do not measure time.
-    """
+    """Maps the given times to columns, compressing long gaps if one of them would dominate."""
 
     def __init__(self, times: Iterable[int], width: int) -> None:
         self._times = sorted(set(times))

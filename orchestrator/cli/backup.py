@@ -92,7 +92,7 @@ def _text(made: Backup, to: Path) -> Text:
 
 @contextmanager
 def interrupted_by_sigterm() -> Iterator[None]:
-    """Let SIGTERM interrupt like Ctrl-C, so that nothing is left of a backup or a copy."""
+    """Treat SIGTERM like Ctrl-C, so that partial output is cleaned up."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield

@@ -1,4 +1,4 @@
-"""The command `raytx`: all commands of a deployment together, and `raytx up` and `raytx audit`."""
+"""The `raytx` command: registers the commands that every deployment has."""
 
 import sys
 from collections.abc import Callable
@@ -26,12 +26,7 @@ __all__ = ["build_cli", "parse_settings"]
 
 
 def build_cli(default_app: str) -> typer.Typer:
-    """Build the command line that every deployment has.
-
-    Args:
-        default_app: import path of the app where neither `--app` nor an earlier run of the data
-            directory names one.
-    """
+    """Build the command line; `default_app` applies if no option or earlier run names an app."""
     cli = typer.Typer(
         name="raytx",
         no_args_is_help=True,

@@ -1,8 +1,4 @@
-"""The commands that change transactions, sagas and services, and `raytx acts`, which lists them.
-
-`retry`, `cancel` and `resolve` act on transactions; `pause` and `resume` on a saga or a service.
-The log stores every operator action, with who, when and why, before it is carried out.
-"""
+"""Operator actions `retry`, `cancel`, `resolve`, `pause` and `resume`, and `acts` to list them."""
 
 import getpass
 import os
@@ -239,7 +235,6 @@ def acts(
 
 
 def default_operator() -> str:
-    """Return user@host, which names the operator where `--who` is not given."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):

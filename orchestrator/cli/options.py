@@ -1,4 +1,4 @@
-"""Options that several commands share, and what the commands make of them."""
+"""Options that several commands share, and their interpretation."""
 
 import functools
 import inspect
@@ -27,7 +27,7 @@ SECONDS_MAX = 86_400.0
 
 
 def parse_data(text: str | Path) -> Path:
-    """Read `--data`; a URL becomes its directory on this machine, which names the same place."""
+    """Parse `--data`; a URL is mapped to the local directory that stands for it."""
     if not is_url(text):
         return Path(text)
     url = str(text)
@@ -166,11 +166,7 @@ def with_filters(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def existing(data: Path) -> Place:
-    """Return the data directory of a deployment that runs or ran.
-
-    Raises:
-        DefiniteError: E_DATA_DIR: no deployment ever ran there.
-    """
+    """Return the data location, or raise E_DATA_DIR if no deployment has ever run there."""
     place = place_at(data)
     if not place.exists():
         raise DefiniteError(
@@ -181,11 +177,7 @@ def existing(data: Path) -> Place:
 
 
 def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
-    """Return `--working-dir` as text, "" without one.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT: the deployment has no use for it.
-    """
+    """Return `--working-dir` (or ""), rejecting it if the deployment cannot use it."""
     if working_dir and not on_cluster:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
@@ -196,17 +188,13 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
 
 
 def app_path(place: Place, chosen: str | None, default: str) -> str:
-    """Return the import path of the app: the chosen, else the last deployed, else the default."""
+    """Return the app's import path: the chosen one, the last deployed, or the default."""
     record = None if chosen or not place.path.is_dir() else place.record()
     return chosen or (record.app if record else default)
 
 
 def import_app(place: Place, chosen: str | None, default: str) -> App:
-    """Import the app that `app_path` names, with the module search path of the deployment.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming what cannot be imported.
-    """
+    """Import the app with the deployment's module search path, or raise E_CONFIG."""
     record = place.record()
     if record is not None:
         sys.path.extend(entry for entry in record.app_path if entry not in sys.path)

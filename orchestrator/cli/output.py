@@ -1,7 +1,7 @@
-"""How commands print: results on stdout as text or JSON, errors and progress on stderr.
+"""Command output: results go to stdout as text or JSON, and errors and progress to stderr.
 
-Exit codes: 0 done, 1 failed (a transaction aborted, the audit found something), 2 wrong use, 3 the
-deployment cannot be reached.
+Exit codes: 0 success, 1 failure (a transaction aborted, or the audit found a violation), 2 usage
+error, 3 deployment unreachable.
 """
 
 from __future__ import annotations
@@ -62,18 +62,11 @@ STATE_STYLES = {
 
 
 def console() -> Console:
-    """Return a console for standard output."""
     return Console(emoji=False, width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
 
 
 def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
-    """Print the result of a command on stdout.
-
-    Args:
-        data: the result as plain data, for `--json`.
-        text: the result for a person: anything that rich prints; brackets in it are no markup.
-        as_json: which of the two to print.
-    """
+    """Print `data` as JSON, or `text` (any rich renderable) without interpreting markup."""
     if as_json:
         typer.echo(json.dumps(data))
     else:
@@ -81,26 +74,18 @@ def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
 
 
 def print_note(text: str) -> None:
-    """Print a note on stderr, unless it is empty."""
     if text:
         typer.echo(f"raytx: {text}", err=True)
 
 
 class Typed:
-    """What the user typed for the running command.
-
-    Attributes:
-        data: the value of `--data`; None without it.
-    """
+    """Remembers the `--data` value that the user typed for the running command."""
 
     data: Path | str | None = None
 
 
 def complete_commands(text: str) -> str:
-    """Add `--data` to the commands that a text recommends, so that they can be copied.
-
-    Nothing is added where the user did not type it either.
-    """
+    """Add the user's `--data` to the commands that a text recommends, so they can be copied."""
     if Typed.data is None:
         return text
     option = f" --data {shlex.quote(str(Typed.data))}"
@@ -109,7 +94,7 @@ def complete_commands(text: str) -> str:
 
 @contextmanager
 def report_errors(*, as_json: bool) -> Iterator[None]:
-    """Print an error of raytx on stderr, as a line or as JSON, and exit with the code that fits."""
+    """Print a raytx error on stderr, as text or JSON, and exit with the matching code."""
     try:
         yield
     except RaytxError as error:
@@ -123,7 +108,7 @@ def report_errors(*, as_json: bool) -> Iterator[None]:
 
 @contextmanager
 def progress_messages() -> Iterator[Callable[[str], None]]:
-    """Show each message beside a spinner on stderr; as plain lines where that is no terminal."""
+    """Show messages beside a spinner on stderr, or as plain lines if it is not a terminal."""
     err = Console(emoji=False, stderr=True, highlight=False)
     if not err.is_terminal:
         yield lambda text: err.print(f"raytx: {text}", markup=False, soft_wrap=True)
@@ -134,7 +119,7 @@ def progress_messages() -> Iterator[Callable[[str], None]]:
 
 @contextmanager
 def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
-    """Show stage, done and total as a bar on stderr; nothing where that is no terminal."""
+    """Show a progress bar (stage, done, total) on stderr, if it is a terminal."""
     err = Console(emoji=False, stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
@@ -145,7 +130,6 @@ def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
 
 
 def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
-    """Describe a deployment as plain data."""
     return {
         "data": data,
         "state": record.state,
@@ -165,7 +149,6 @@ def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
 
 
 def deployment_text(record: DeploymentRecord, data: str) -> Text:
-    """Describe a deployment for a person."""
     orchestrators = f"{record.shards} orchestrator{'s' if record.shards > 1 else ''}"
     supervisor = "supervisor" if record.keeper else "embedded, supervisor"
     joined = "" if record.own_head else " (joined)"
@@ -184,7 +167,6 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
 
 
 def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
-    """List every actor and its state."""
     table = make_table("actor", "role", "state", "pid", "node", "epoch", "restarts", "detail")
     for actor in actors:
         table.add_row(
@@ -199,14 +181,10 @@ def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
 
 @dataclass(frozen=True)
 class ReasonLines:
-    """A rich renderable with a heading, and each row with its reason.
+    """A table whose last column, the reason, moves below its row if it does not fit beside it.
 
-    Args:
-        headers: one for each cell, then one for the reasons.
-        rows: the cells of each row.
-        reasons: the reason of each row, of any length; may be empty.
-        styles: the style of each row's first cell.
-        right: index of the column that is aligned right, if any is.
+    `styles` apply to the first cell of each row, and `right` is the index of a right-aligned
+    column.
     """
 
     headers: Sequence[str]
@@ -248,7 +226,6 @@ class ReasonLines:
 
 
 def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
-    """List submitted transactions with their outcomes."""
     states = [one["status"].lower() for one in outcomes]
     return ReasonLines(
         ("status", "transaction", "key", "code  service  message"),
@@ -265,7 +242,6 @@ def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
 
 
 def audit_text(report: AuditReport) -> RenderableType:
-    """Summarise an audit, the worst finding first."""
     verdict = (
         Text("audit ok", "bold green")
         if report.ok
@@ -321,12 +297,10 @@ def make_table(
 
 
 def styled_state(state: str) -> Text:
-    """Return a state in its colour."""
     return Text(state, STATE_STYLES.get(state, ""))
 
 
 def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
-    """Count the transactions of all sagas, and of each saga where there are several."""
     sagas = report.by_saga
     committed = sum(counts.committed for counts in sagas.values())
     aborted = sum(counts.aborted for counts in sagas.values())

@@ -89,7 +89,6 @@ def show(
 
 
 def render(view: Timeline) -> RenderableType:
-    """Render it for a terminal: a heading, the steps as bars over time, the events."""
     now_ms = time.time_ns() // 1_000_000
     bars: list[RenderableType] = [Text(), Waterfall(view, now_ms)] if view.steps else []
     return Group(
@@ -130,7 +129,6 @@ def _heading(view: Timeline, now_ms: int) -> Text:
 
 
 def _took(view: Timeline, now_ms: int) -> str:
-    """Say how long it took, or has taken so far."""
     if not view.decided_ms:
         undecided = format_duration(max(now_ms - view.began_ms, 0))
         return f"undecided for {undecided}, deadline {iso(view.deadline_ms)}"
@@ -145,12 +143,7 @@ def _took(view: Timeline, now_ms: int) -> str:
 
 
 def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
-    """List events, one a line; a message that an earlier event has is not repeated.
-
-    Args:
-        events: in the order to show.
-        began_ms: when the transaction began, in Unix ms.
-    """
+    """List events one per line, omitting messages that an earlier event already showed."""
     rows, reasons, shown = [], [], set[str]()
     for one in events:
         after = f"{'+' if one.at_ms >= began_ms else ''}{format_duration(one.at_ms - began_ms)}"
@@ -167,25 +160,19 @@ def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
 
 
 def _clock(at_ms: int, began_ms: int) -> str:
-    """Return the time of day, with the date where the heading has another date."""
+    """Return the time of day, with the date if it differs from the heading's."""
     day, _, clock = iso(at_ms).partition("T")
     return clock if day == iso(began_ms).partition("T")[0] else iso(at_ms)
 
 
 class Waterfall:
-    """A rich renderable with a bar for each step, as wide as the console has room for.
-
-    Args:
-        view: the transaction.
-        now_ms: Unix ms, the end of what has not ended yet.
-    """
+    """A rich renderable with one bar per step, scaled to the width of the console."""
 
     def __init__(self, view: Timeline, now_ms: int) -> None:
         self._view, self._lanes = view, lanes(view, now_ms)
         self._times = times_of(view, self._lanes)
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        """Render for the console's width, without Unicode where it has none."""
         plain = not options.encoding.lower().startswith("utf")
         names = max((len(one.step) for one in self._lanes), default=0)
         names += max((len(one.service) for one in self._lanes), default=0)
@@ -214,7 +201,7 @@ class Waterfall:
         return Group(table, self._legend(compressed=scale.compressed, plain=plain))
 
     def _marks(self, scale: Scale, width: int) -> Text:
-        """Mark when it was decided and ended; where these are close, one label is on the left."""
+        """Mark the decision and the end; if they are close, the first label moves to the left."""
         decision = self._view.decision
         decided, ended = (
             scale.column(at_ms) if at_ms else None

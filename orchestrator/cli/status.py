@@ -86,7 +86,6 @@ def status(
 
 
 def code_advice(changed: Sequence[str]) -> list[Advice]:
-    """Advise to reload where files of the app have changed since they were deployed."""
     if not changed:
         return []
     more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
@@ -100,7 +99,6 @@ def code_advice(changed: Sequence[str]) -> list[Advice]:
 
 
 def advice_text(advice: Sequence[Advice]) -> RenderableType:
-    """List the problems with what to do about each."""
     if not advice:
         return Text("no problems found", "green")
     table = Table(box=None, pad_edge=False, show_header=False)
@@ -168,16 +166,11 @@ def metrics(
 
 
 def shipped(name: str) -> str:
-    """Return the text of a file that comes with raytx."""
     return files("raytx.orchestrator.telemetry").joinpath(name).read_text(encoding="utf-8")
 
 
 def tables(metrics_of: dict[str, Any]) -> RenderableType:
-    """List the counters and gauges of all actors, then their histograms.
-
-    Args:
-        metrics_of: by actor, `figures` of its status; None where it did not answer.
-    """
+    """List the counters and gauges of all actors, followed by their histograms."""
     values, histograms = Table(box=None, pad_edge=False), Table(box=None, pad_edge=False)
     for header in ("metric", "actor", "labels", "value"):
         values.add_column(header, justify="right" if header == "value" else "left")
@@ -200,7 +193,7 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
 
 
 def _prometheus_text(deployment: Deployment) -> str:
-    """Return what Ray's agents have, or else the actors' own metrics."""
+    """Return the samples from Ray's agents, falling back to the actors' own metrics."""
     scraped = of_deployment(deployment.scrape(), deployment.namespace)
     if has_samples(scraped):
         return scraped

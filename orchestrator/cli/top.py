@@ -132,22 +132,14 @@ def top(
 
 
 class StatusReader:
-    """Reads the statuses of a deployment repeatedly, also after it was restarted.
-
-    Args:
-        data: its data directory.
-        timeout_s: how long to wait for the slowest actor.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: nothing runs there.
-    """
+    """Reads a deployment's statuses repeatedly, following it across restarts."""
 
     def __init__(self, data: Path, timeout_s: float) -> None:
         self.place, self._timeout_s = place_at(data), timeout_s
         self._deployment = self._attach()
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
-        """Yield a frame and remarks to show above it, every so many seconds, endlessly."""
+        """Yield a frame and its remarks (pauses and errors) at every interval, forever."""
         before, _ = self._read()
         # Never set: rates are measured between two readings, so the time has to pass.
         pause = threading.Event()
@@ -158,7 +150,6 @@ class StatusReader:
             before = after
 
     def close(self) -> None:
-        """Detach from the deployment."""
         self._deployment.stop()
 
     def _attach(self) -> Deployment:
@@ -167,7 +158,6 @@ class StatusReader:
         return attach(self.place.path)
 
     def _read(self) -> tuple[Sequence[Status], list[str]]:
-        """Return every actor's status, with remarks; attach again if the deployment restarted."""
         try:
             record = self.place.record()
             if record is not None and record.run != self._deployment.run:

@@ -1,4 +1,4 @@
-"""`raytx list`, `watch` and `audit`: read transactions, with the deployment up or down."""
+"""`raytx list`, `watch` and `audit`, which read transactions directly from the databases."""
 
 from __future__ import annotations
 
@@ -92,13 +92,6 @@ def list_transactions(
 
 
 def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
-    """List transactions, one a line, with the columns that the terminal has room for.
-
-    Args:
-        found: in the order to show.
-        now_ms: Unix ms, for their age.
-        width: columns of the terminal.
-    """
     is_wide = width >= WIDE
     cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
         "transaction": lambda one: one.transaction if is_wide else one.transaction[:ID_CHARS],
@@ -132,7 +125,7 @@ def _state(one: TransactionSummary) -> Text:
 
 
 def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
-    """Code and service/step of the abort and of every parked step."""
+    """Return the code and service/step of the abort and of every parked step."""
     reasons = [(one.code, f"{one.service}/{one.step}" if one.service else "")] if one.code else []
     return reasons + [
         (parked.code, f"{parked.service}/{parked.step}".strip("/")) for parked in one.parked_steps

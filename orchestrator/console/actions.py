@@ -1,7 +1,7 @@
-"""Operator actions: a page that asks for a reason and a confirmation, then one with the result.
+"""Operator actions: a confirmation page that asks for a reason, and a page with the result.
 
-An action is offered only where it can work: while the deployment runs, and for transactions in a
-state that allows it. The orchestrator decides again when the action arrives.
+An action is offered only while the deployment is running, and only for transactions whose state
+allows it. The shard checks the state again when the action arrives.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ NAMES = (*ACTION_STATES, *_PAUSES)
 
 
 class Action(NamedTuple):
-    """An operator action as it was requested, before it is confirmed."""
+    """A requested operator action that has not been confirmed yet."""
 
     name: str
     transactions: tuple[str, ...] = ()
@@ -49,7 +49,6 @@ class Action(NamedTuple):
 
     @property
     def target(self) -> str:
-        """What it applies to, for a heading."""
         if self.name == "resolve":
             return f"step {self.step} of {self.transactions[0]}"
         if self.name in _PAUSES:
@@ -58,7 +57,6 @@ class Action(NamedTuple):
         return self.transactions[0] if count == 1 else f"{count} transactions"
 
     def arguments(self, who: str, reason: str) -> dict[str, Any]:
-        """The arguments of the operator's method."""
         recorded = {"who": who, "reason": reason}
         if self.name == "resolve":
             return {"transaction": self.transactions[0], "step": self.step, **recorded}
@@ -67,21 +65,13 @@ class Action(NamedTuple):
         return {"transactions": list(self.transactions), **recorded}
 
     def applies_to(self, one: Brief | None) -> bool:
-        """Whether it can work on a transaction; on one that the log does not have it cannot."""
         if one is None or one.state not in ACTION_STATES[self.name]:
             return False
         return self.name != "resolve" or self.step in one.parked
 
 
 class ActionResult(NamedTuple):
-    """The result of an action.
-
-    Attributes:
-        value: what the operator's method returned; None if it failed.
-        error: why it failed, or "".
-        code: of the error.
-        definite: whether an action that failed certainly changed nothing.
-    """
+    """The value or error of an action; a `definite` error means that nothing was changed."""
 
     action: Action
     who: str
@@ -93,13 +83,12 @@ class ActionResult(NamedTuple):
 
     @property
     def transactions(self) -> list[dict[str, Any]]:
-        """The result for each transaction; none for sagas and services."""
         found = self.value if isinstance(self.value, list) else [self.value]
         return [one for one in found if isinstance(one, dict)]
 
 
 class ActionPages:
-    """The pages for operator actions and for the login, whose name they are recorded with."""
+    """The pages for operator actions, and for the login that supplies the operator's name."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -108,7 +97,6 @@ class ActionPages:
         self._lock = threading.Lock()
 
     def ask(self, request: Request) -> Response:
-        """The confirmation page; nothing is done yet."""
         query = request.query_params
         name, ids, more = query.get("act", ""), query.getlist("id"), False
         if name in BULK_ACTIONS and not ids and query.get("matching"):
@@ -117,7 +105,7 @@ class ActionPages:
         return self._confirmation(request, _action_of(query, ids), more=more)
 
     def act(self, request: Request) -> Response:
-        """Run an action, then redirect to its result: reloading that repeats nothing."""
+        """Run an action and redirect to its result, so that a reload does not repeat it."""
         form: QueryParams = request.state.form
         action = _action_of(form, form.getlist("id"))
         reason = " ".join(form.get("reason", "").split())
@@ -138,7 +126,6 @@ class ActionPages:
         return RedirectResponse(f"/acts/results/{number}", 303)
 
     def result(self, request: Request) -> Response:
-        """The result of an action."""
         text = request.path_params["number"]
         is_number = text.isdecimal() and len(text) < NAME_LENGTH_MAX
         with self._lock:
@@ -150,7 +137,6 @@ class ActionPages:
         return self._site.render(request, "result.html", 409 if found.error else 200, result=found)
 
     def login_page(self, request: Request, problem: str = "", status: int = 200) -> Response:
-        """Ask for a name, and for the token if this console has one."""
         return self._site.render(
             request,
             "login.html",
@@ -160,7 +146,6 @@ class ActionPages:
         )
 
     def login(self, request: Request) -> Response:
-        """Start a session with a name."""
         form, token = request.state.form, self._site.access.token
         try:
             name = checked_name(form.get("who", ""))
@@ -177,7 +162,6 @@ class ActionPages:
         return RedirectResponse(_local_path(form.get("next", "")), 303)
 
     def logout(self, request: Request) -> Response:
-        """End the session."""
         request.state.guard.start_session(request, "")
         return RedirectResponse("/" if self._site.access.token is None else "/login", 303)
 
@@ -217,11 +201,6 @@ class ActionPages:
 
 
 def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
-    """The action in the fields of an address or form.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the field.
-    """
     name = fields.get("act", "")
     texts = {field: fields.get(field, "") for field in ("step", "saga", "service")}
     for field, text in texts.items():
@@ -251,7 +230,7 @@ def _invalid(message: str) -> DefiniteError:
 
 
 def _local_path(target: str) -> str:
-    """The page to open after login: a path of this console, never another site."""
+    """Return the page to open after login, which is never on another site."""
     is_local = (
         target.startswith("/")
         and not target.startswith(("//", "/\\", "/login"))

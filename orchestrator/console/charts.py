@@ -54,14 +54,12 @@ _BAR_MIN = 4
 
 
 class Sample(NamedTuple):
-    """The status of every actor at one time (Unix ms)."""
-
     at_ms: int
     statuses: list[dict[str, Any]]
 
 
 class Point(NamedTuple):
-    """The whole deployment at one time; rates are per second, None is unknown."""
+    """The deployment's metrics at one time; rates are per second, and None means unknown."""
 
     at_ms: int
     committed: float | None
@@ -73,7 +71,7 @@ class Point(NamedTuple):
 
 
 class RecentMetrics:
-    """Keeps the newest samples, and points of the last ten minutes; thread-safe."""
+    """Keeps the latest samples and ten minutes of points; thread-safe."""
 
     def __init__(self) -> None:
         self._samples: deque[Sample] = deque(maxlen=_WINDOW_SAMPLES)
@@ -81,7 +79,6 @@ class RecentMetrics:
         self._lock = threading.Lock()
 
     def add(self, sample: Sample) -> None:
-        """Add a sample that is newer than all others."""
         with self._lock:
             while self._samples and self._samples[0].at_ms < sample.at_ms - 2 * WINDOW_MS:
                 self._samples.popleft()
@@ -91,17 +88,14 @@ class RecentMetrics:
                 self._points.popleft()
 
     def latest(self) -> Sample | None:
-        """The newest sample."""
         with self._lock:
             return self._samples[-1] if self._samples else None
 
     def window(self) -> MetricsWindow:
-        """The last seconds; None without samples."""
         with self._lock:
             return self._window() if self._samples else MetricsWindow({})
 
     def points(self) -> list[Point]:
-        """The points of the charts, the oldest first."""
         with self._lock:
             return list(self._points)
 
@@ -113,7 +107,7 @@ class RecentMetrics:
 
 
 def plots(points: Sequence[Point], now_ms: int) -> list[Plot]:
-    """The charts of the last ten minutes, or of the shorter time since the first point."""
+    """Draw the last ten minutes, or the time since the first point if that is shorter."""
     sampled_ms = now_ms - points[0].at_ms if points else 0
     minutes = max(-(-sampled_ms // _MINUTE_MS), 1)
     begin_ms = now_ms - min(minutes * _MINUTE_MS, KEPT_MS)
@@ -151,7 +145,7 @@ def _line(points: Iterable[Point], field: str) -> list[tuple[int, float | None]]
 
 
 class Series(NamedTuple):
-    """One line: (Unix ms, value) in order of time, None is a gap. `kind` names its colour."""
+    """A line's (Unix ms, value) points, where None is a gap; `kind` selects its colour."""
 
     name: str
     kind: str
@@ -159,15 +153,11 @@ class Series(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """A labelled position on an axis."""
-
     at: float
     label: str
 
 
 class Line(NamedTuple):
-    """A series as an SVG path, and its last value."""
-
     name: str
     kind: str
     path: str
@@ -175,7 +165,6 @@ class Line(NamedTuple):
 
     @property
     def last_text(self) -> str:
-        """The last value for people."""
         return "unknown" if self.last is None else plain_number(self.last)
 
 
@@ -191,8 +180,6 @@ class Plot(NamedTuple):
 
 
 class Bar(NamedTuple):
-    """A part of a lane; `kind` names its colours."""
-
     x: int
     width: int
     kind: str
@@ -200,8 +187,6 @@ class Bar(NamedTuple):
 
 
 class DrawnLane(NamedTuple):
-    """One line of a timeline: a step, or the transaction itself."""
-
     name: str
     detail: str
     bars: list[Bar]
@@ -209,8 +194,6 @@ class DrawnLane(NamedTuple):
 
 
 class Picture(NamedTuple):
-    """A timeline; `compressed` says that long gaps are shortened."""
-
     lanes: list[DrawnLane]
     phases: list[str]
     span: str
@@ -218,15 +201,6 @@ class Picture(NamedTuple):
 
 
 def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_ms: int) -> Plot:
-    """Draw series over time.
-
-    Args:
-        title: of the chart.
-        unit: of the values.
-        series: the lines.
-        begin_ms: start of the time axis, Unix ms.
-        end_ms: its end, later than the start.
-    """
     values = [value for one in series for _, value in one.points if value is not None]
     top = axis_end(max(values, default=0.0))
     lines = [
@@ -244,12 +218,6 @@ def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_
 
 
 def picture(found: Timeline, now_ms: int) -> Picture:
-    """Draw the timeline of a transaction.
-
-    Args:
-        found: the transaction.
-        now_ms: Unix ms, the end of what has not ended.
-    """
     drawn = lanes(found, now_ms)
     until_ms = found.ended_ms or max(now_ms, found.began_ms)
     decided_ms = found.decided_ms or until_ms
@@ -284,7 +252,7 @@ def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> B
 
 
 def axis_end(value: float) -> float:
-    """The lowest of 1, 2, 4, 5, 8, 10 times a power of ten that is at least a value."""
+    """Round up to 1, 2, 4, 5, 8 or 10 times a power of ten."""
     if value <= 0:
         return 1.0
     power: float = 10.0 ** math.floor(math.log10(value))

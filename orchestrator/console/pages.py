@@ -1,4 +1,4 @@
-"""The console's read-only pages, and the alerts on its overview."""
+"""The console's rendering, its read-only pages, and the alerts on its overview."""
 
 from __future__ import annotations
 
@@ -76,12 +76,7 @@ _NUMBERS = re.compile(r"\d+")
 
 
 class Site:
-    """What all pages share.
-
-    Attributes:
-        guard: the ASGI application.
-        first_seen: when each alert was first seen.
-    """
+    """The state that all pages share."""
 
     def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
         self.queries, self.connection, self.access = queries, connection, access
@@ -89,21 +84,19 @@ class Site:
 
     @property
     def can_act(self) -> bool:
-        """Whether operator actions are possible now."""
         return self.connection.status.state is ConnectionState.ATTACHED
 
     def now_ms(self) -> int:
-        """Unix time, ms."""
         return time.time_ns() // 1_000_000
 
     def zone_name(self, request: Request) -> str:
-        """The browser's time zone; UTC if it has not sent one, or this machine does not know it."""
+        """Return the browser's time zone, or UTC if it is missing or unknown."""
         return str(getattr(zone_of(request.cookies.get(ZONE_COOKIE, "")), "key", "UTC"))
 
     def render(
         self, request: Request, template: str, status_code: int = 200, **context: Any
     ) -> Response:
-        """A page, or only the part that changes if the page's own script asks for it."""
+        """Render a page, or only its live part if the page's script is asking."""
         now_ms, zone_name = self.now_ms(), self.zone_name(request)
         zone = zone_of(zone_name)
         values = {
@@ -129,7 +122,6 @@ class Site:
 
 
 def overview(site: Site, request: Request) -> Response:
-    """What is wrong, what failed last, and how every saga is doing."""
     sample, window = site.connection.latest(), site.connection.window()
     statuses = sample.statuses if sample else []
     observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
@@ -150,7 +142,6 @@ def overview(site: Site, request: Request) -> Response:
 
 
 def search(site: Site, request: Request) -> Response:
-    """The transaction with an id or key, or a list if there are several."""
     text = request.query_params.get("text", "").strip()
     if not text:
         return RedirectResponse("/transactions", 303)
@@ -167,7 +158,6 @@ def search(site: Site, request: Request) -> Response:
 
 
 def transactions(site: Site, request: Request) -> Response:
-    """A page of the list, the newest first; the next one begins after the last id."""
     filters = filters_of(request.query_params)
     query = site.queries.with_known_names(filters.query(limit=filters.limit + 1))
     filters = filters._replace(
@@ -191,7 +181,6 @@ def transactions(site: Site, request: Request) -> Response:
 
 
 def transaction(site: Site, request: Request) -> Response:
-    """One transaction: why it failed, what can be done, and where its time went."""
     found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
     return site.render(
         request,
@@ -203,7 +192,6 @@ def transaction(site: Site, request: Request) -> Response:
 
 
 def parked(site: Site, request: Request) -> Response:
-    """The steps that need an operator."""
     found = site.queries.find(TransactionQuery(parked=True, limit=LIMIT_MAX + 1))
     steps = [(one, step) for one in found[:LIMIT_MAX] for step in one.parked_steps]
     more = len(found) > LIMIT_MAX
@@ -211,7 +199,6 @@ def parked(site: Site, request: Request) -> Response:
 
 
 def services(site: Site, request: Request) -> Response:
-    """The state of every service and saga."""
     sample, deployed = site.connection.latest(), site.queries.deployed()
     window = site.connection.window()
     return site.render(
@@ -226,7 +213,6 @@ def services(site: Site, request: Request) -> Response:
 
 
 def shards(site: Site, request: Request) -> Response:
-    """The state of the shards and the transaction log."""
     sample, window = site.connection.latest(), site.connection.window()
     statuses = [
         status
@@ -244,7 +230,6 @@ def shards(site: Site, request: Request) -> Response:
 
 
 def operator_actions(site: Site, request: Request) -> Response:
-    """What operators did, when and why."""
     return site.render(
         request,
         "acts.html",
@@ -343,16 +328,10 @@ def _log_metrics(own: MetricsWindow) -> dict[str, str]:
 
 
 class Alert(NamedTuple):
-    """One problem.
+    """A problem on the overview.
 
-    Args:
-        name: identifies it from one look to the next.
-        severity: bad, warn or info.
-        problem: what is wrong.
-        remedy: what to do.
-        link: the page with the details, or "".
-        since_ms: Unix ms; 0 = unknown.
-        exact: whether it began at that time, or was first seen by this console.
+    `name` identifies it across refreshes. `since_ms` is its start if `exact`, and otherwise the
+    time when this console first saw it.
     """
 
     name: str
@@ -372,7 +351,7 @@ class FirstSeen:
         self._lock = threading.Lock()
 
     def dated(self, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
-        """The present alerts with their times, the worst first; all others are forgotten."""
+        """Add times to the current alerts, sort the worst first, and forget all others."""
         found = list(alerts)
         with self._lock:
             self._first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
@@ -386,13 +365,6 @@ class FirstSeen:
 
 
 def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> Iterator[Alert]:
-    """Everything that is wrong now.
-
-    Args:
-        connection: between console and deployment.
-        observed: the deployment; without actors if they cannot be asked.
-        data: the data directory, as a command names it.
-    """
     yield from _connection_alerts(connection, data)
     for rule in health.RULES:
         name = rule.__name__
@@ -437,7 +409,7 @@ def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Aler
 
 
 def _began_ms(rule: str, what: str, observed: Observed) -> int:
-    """When a problem began, if that is stored; otherwise 0."""
+    """Return the time at which a problem began, or 0 if that is not stored."""
     if rule == "breakers":
         report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
         return int(report.get("since_ms") or 0)
@@ -447,7 +419,7 @@ def _began_ms(rule: str, what: str, observed: Observed) -> int:
 
 
 def code_marked(text: str) -> Markup:
-    """A sentence that starts with a capital; text between backticks becomes code."""
+    """Capitalise a sentence and render text between backticks as code."""
     parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if index % 2 else part
@@ -479,6 +451,6 @@ def _templates() -> Environment:
 
 
 def remedy_of(code: str) -> str:
-    """What to do about an error code of raytx; "" for the codes of an app."""
+    """Return the remedy for one of raytx's error codes, or "" for an app's code."""
     entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
     return f"{entry.remedy}." if entry else ""

@@ -1,4 +1,4 @@
-"""Reads the log and the ledgers for the console's pages, with the deployment up or down."""
+"""Reads the log for the console's pages, whether or not the deployment is running."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
 class Brief(NamedTuple):
-    """A transaction in one line; `parked` has the names of its parked steps."""
+    """A one-line view of a transaction; `parked` names its parked steps."""
 
     transaction: str
     saga: str
@@ -61,15 +61,13 @@ class Brief(NamedTuple):
 
 
 class Deployed(NamedTuple):
-    """The versions of every saga of the app, and its services."""
+    """The app's sagas with their versions, and its services."""
 
     sagas: dict[str, list[int]]
     services: list[str]
 
 
 class LogFacts(NamedTuple):
-    """Totals of the transaction log."""
-
     records: int
     open: int
     watermark_ms: int
@@ -77,23 +75,13 @@ class LogFacts(NamedTuple):
 
 
 class Queries:
-    """Reads transaction log and ledgers; every method sees a consistent snapshot.
-
-    Args:
-        place: of the deployment.
-        app_path: import path of its app.
-    """
+    """Reads the log; each method sees a consistent snapshot and redacts summaries."""
 
     def __init__(self, place: Place, app_path: str) -> None:
         self.place, self._app_path, self._app_run = place, app_path, ""
 
     @cached_property
     def app(self) -> App:
-        """Services and sagas.
-
-        Raises:
-            DefiniteError: E_CONFIG: the app cannot be imported.
-        """
         record = self.place.record()
         if record is not None:
             sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
@@ -108,7 +96,7 @@ class Queries:
         return record is not None and record.run != self._app_run
 
     def deployed(self) -> Deployed:
-        """Names of sagas and services; without the sagas if the app cannot be imported."""
+        """Return the app's names; the sagas are missing if the app cannot be imported."""
         try:
             app = self.app
         except DefiniteError:
@@ -123,11 +111,6 @@ class Queries:
         )
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
-        """The newest transactions that match, redacted.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, E_STORE_REFUSED.
-        """
         with self._log() as log:
             return [_redacted(one) for one in log.find(query)]
 
@@ -145,7 +128,6 @@ class Queries:
         return [one.transaction for one in self.find(query)]
 
     def failures(self, limit: int) -> list[TransactionSummary]:
-        """The newest transactions that were aborted or have a parked step, redacted."""
         queries = (
             TransactionQuery(state="aborted", limit=limit),
             TransactionQuery(state="aborting", limit=limit),
@@ -155,16 +137,10 @@ class Queries:
         return [found[transaction] for transaction in sorted(found, reverse=True)[:limit]]
 
     def search(self, text: str) -> list[str]:
-        """Ids of the transactions with an id, its beginning, or a key; the newest first."""
         with self._log() as log:
             return log.named(text)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
-        """A query with the names of saga and service in the letter case of the app.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT: there is no such saga or service.
-        """
         with self._log() as log:
             return correct_names(
                 query,
@@ -173,22 +149,18 @@ class Queries:
             )
 
     def unknown_code_hint(self, code: str) -> str:
-        """If no transaction has a code: which codes there are; otherwise ""."""
         with self._log() as log:
             return unknown_code_hint(code, log)
 
     def operator_actions(self, limit: int) -> list[StoredAct]:
-        """What operators did, the newest first."""
         with self._log() as log:
             return log.acts(limit=limit)
 
     def pauses(self) -> list[Pause]:
-        """What is paused, by whom and why."""
         with self._log() as log:
             return log.pauses().paused
 
     def briefs(self, transactions: Sequence[str]) -> dict[str, Brief]:
-        """These transactions by id, without those that the log does not have."""
         with self._log() as log:
             found = log.load([], transactions)
         return {
@@ -204,16 +176,10 @@ class Queries:
         }
 
     def log_facts(self) -> LogFacts:
-        """Totals of the transaction log; cheap however long it is."""
         with self._log() as log:
             return LogFacts(log.last_record, log.open_count(), log.watermark_ms, log.epochs())
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
-        """The deployment for the health rules.
-
-        Args:
-            actors: their statuses; none if they cannot be asked.
-        """
         record = self.place.record()
         if record is not None:
             return observe(self.place, record, actors)
@@ -237,7 +203,7 @@ def _redacted(one: TransactionSummary) -> TransactionSummary:
 
 
 class Filters(NamedTuple):
-    """The filters as text; an empty one does not restrict."""
+    """The filters as typed; an empty one matches everything."""
 
     state: str = ""
     saga: str = ""
@@ -255,11 +221,6 @@ class Filters(NamedTuple):
     limit: int = LIMIT_DEFAULT
 
     def query(self, limit: int) -> TransactionQuery:
-        """The query for the transaction log, with another limit.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field.
-        """
         return TransactionQuery(
             state=self.state or None,
             saga=self.saga or None,
@@ -274,7 +235,7 @@ class Filters(NamedTuple):
         )
 
     def address(self, after: str) -> str:
-        """The query string of the page that begins after a transaction."""
+        """Return the query string of the page that starts after a transaction."""
         values = self._replace(after=after)._asdict()
         if values["limit"] == LIMIT_DEFAULT:
             del values["limit"]
@@ -282,16 +243,10 @@ class Filters(NamedTuple):
 
     @property
     def restrict(self) -> bool:
-        """Whether any filter is set."""
         return any(self._replace(zone="", after="", limit=0))
 
 
 def filters_of(values: Mapping[str, str]) -> Filters:
-    """The filters in the fields of an address.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the field.
-    """
     texts = {name: values.get(name, "").strip() for name in _TEXTS}
     for name, text in texts.items():
         if len(text) > TEXT_LENGTH_MAX:

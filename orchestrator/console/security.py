@@ -1,6 +1,6 @@
-"""Who may use the console: host names, sessions, the access token, and a token in every form.
+"""Access control for the console: host names, sessions, the access token and CSRF tokens.
 
-`Guard` checks every request before a page sees it, and adds the security headers to every response.
+`Guard` checks every request before a page sees it, and adds security headers to every response.
 """
 
 from __future__ import annotations
@@ -58,13 +58,7 @@ _RELOAD_PAGE = """<!doctype html><html lang="en"><meta charset="utf-8">
 
 
 class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a failure
-    """A request that is not carried out.
-
-    Args:
-        status: of the HTTP response.
-        problem: what is wrong, one sentence.
-        remedy: what to do.
-    """
+    """A rejected request, with its HTTP status, the problem and the remedy."""
 
     def __init__(self, status: int, problem: str, remedy: str) -> None:
         super().__init__(problem)
@@ -72,19 +66,10 @@ class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a f
 
 
 class AccessToken:
-    """The secret that is asked for at login, stored in a file (0600) that is created if missing.
+    """The login secret, kept in a file (mode 0600) that is created if missing or renewed.
 
-    Args:
-        path: of the file.
-        renew: replace an existing token.
-
-    Attributes:
-        text: the token.
-        is_new: whether it was created now, and has to be shown to the user.
-
-    Raises:
-        DefiniteError: E_DATA_DIR: the file cannot be written or read, other users may read it, or
-            it has no token.
+    A token that `is_new` must be shown to the user. Raises E_DATA_DIR if the file is unusable or
+    readable by other users.
     """
 
     def __init__(self, path: Path, *, renew: bool = False) -> None:
@@ -115,22 +100,19 @@ class AccessToken:
             )
 
     def matches(self, text: str) -> bool:
-        """Whether a text is the token, compared in constant time."""
         return hmac.compare_digest(text.strip().encode(), self.text.encode())
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Who may use the console.
+    """The console's access rules.
 
     Args:
-        token: asked for at login; None: no login.
-        names: host names of this console.
-        any_address: whether every IP address is accepted as a host, or loopback addresses only.
-        over_tls: whether browsers use TLS, so that the session cookie is sent over TLS only.
-        cookie: name of the session cookie. Browsers share cookies between all ports of a host, so
-            every console needs its own name.
-        secret: signs the cookies. It lives as long as the process: a restart ends all sessions.
+        token: required at login; None disables the login.
+        any_address: accept every IP address as a host name, not only loopback addresses.
+        over_tls: send the session cookie over TLS only.
+        cookie: browsers share cookies between the ports of a host, so each console needs its own.
+        secret: signs the cookies. A restart replaces it, which ends all sessions.
     """
 
     token: AccessToken | None = None
@@ -160,21 +142,14 @@ class Access:
         return self.any_address or is_loopback(name)
 
     def may_read(self, request: Request) -> bool:
-        """Whether the user of a request may see more than the login page."""
         return self.token is None or bool(request.state.user)
 
 
 class Guard:
-    """Checks host, session, login and forms before the pages; an ASGI application.
+    """An ASGI application that checks the host, session, login and forms of each request.
 
-    Sessions are Starlette's signed cookies. `request.state` gets `user` (the name given at login,
-    or ""), `form_token` for the forms of the page, and `form`, the checked fields of a POST.
-
-    Args:
-        pages: the application.
-        access: who may use it.
-        refusal_page: makes the page for a refused request.
-        login_redirect: makes the redirect to the login page.
+    It sets `request.state.user` (the login name, or ""), `form_token` for the page's forms, `form`
+    (the validated fields of a POST) and `guard` (itself).
     """
 
     def __init__(
@@ -197,7 +172,6 @@ class Guard:
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one connection."""
         if scope["type"] == "lifespan":
             await self._pages(scope, receive, send)
         elif scope["type"] == "http":
@@ -206,7 +180,7 @@ class Guard:
             raise RuntimeError(f"the console has no {scope['type']} connections")
 
     def start_session(self, request: Request, user: str) -> None:
-        """Replace a browser's session, so that its old cookie is void wherever it was copied to."""
+        """Replace a browser's session, which invalidates every copy of its old cookie."""
         now_s = time.time()
         for known, at_s in list(self._ended_s.items()):
             if at_s < now_s - SESSION_S:
@@ -230,7 +204,7 @@ class Guard:
         await (response or self._pages)(scope, receive, _with_headers(request, send))
 
     async def _check(self, request: Request) -> Response | None:
-        """The response to a request that must not reach the pages; None if it may."""
+        """Return the response to a request that must not reach the pages, or None."""
         host = request.headers.get("host", "")
         if not self._access.is_host(host):
             raise RequestRefused(
@@ -260,11 +234,6 @@ class Guard:
 
 
 def checked_name(text: str) -> str:
-    """A user's name for the records of actions, without spaces around it.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT: empty, too long, or not printable.
-    """
     name = text.strip()
     if not name or len(name) > NAME_LENGTH_MAX or not name.isprintable():
         raise DefiniteError(

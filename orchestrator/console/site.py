@@ -1,4 +1,4 @@
-"""The console as a web application: routes, rendering, and the pages for errors."""
+"""The console as a web application: its routes and error pages."""
 
 from __future__ import annotations
 

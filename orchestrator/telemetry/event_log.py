@@ -1,8 +1,7 @@
-"""The event log: one JSON line per event in `DIR/logs/<role>-<pid>.jsonl`, and one for stderr.
+"""The event log: one JSON line per event in `DIR/logs/<role>-<pid>.jsonl`, and one on stderr.
 
-It is for the processes of raytx (actors, supervisor, command line), which configure it when they
-start, never at import. An event below the configured level costs one comparison. All text passes
-through `redact`, so that card tokens and other secrets are not written.
+Each raytx process configures it at startup, never at import. An event below the configured level
+costs one comparison. All text passes through `redact`, so that secrets are not written.
 """
 
 from __future__ import annotations
@@ -41,8 +40,6 @@ _FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
 
 
 class _Sinks:
-    """Where this process writes its events; replaced by `configure_logging`."""
-
     # The lowest level that is written; none before the process has been configured.
     threshold = _OFF
     role = ""
@@ -52,17 +49,9 @@ class _Sinks:
 def configure_logging(
     role: str, data_dir: Path | None, level: LogLevel, *, stderr: bool = True
 ) -> None:
-    """Write this process's events to its file and to stderr; a second call replaces the first.
+    """Send this process's events to stderr and, given a `data_dir`, to its file (mode 0600).
 
-    Args:
-        role: the process: "log", "shard-0", a service's name, "keeper", "client".
-        data_dir: the file is `data_dir/logs/<role>-<pid>.jsonl` (0600, 50 MB, 5 files kept); None =
-            no file.
-        level: events below it are dropped; OFF drops all.
-        stderr: whether to write a readable line per event to stderr too.
-
-    Raises:
-        OSError: the file cannot be created (definite).
+    A second call replaces the first. Raises OSError if the file cannot be created.
     """
     _remove_handlers()
     handlers = []
@@ -80,10 +69,9 @@ def configure_logging(
 
 
 def redact_user_lines() -> None:
-    """For the command line: write redacted lines of user code to stderr, and no events.
+    """Write redacted log lines of user code to stderr, but no events.
 
-    A service's handlers run in the command's process when it judges a load or tests a saga, and may
-    log through loguru.
+    Commands such as `raytx test` run handlers in their own process, and handlers may use loguru.
     """
     _remove_handlers()
     handler = logger.add(_to_stderr, level="INFO", format=_as_text, backtrace=False, diagnose=False)
@@ -91,7 +79,7 @@ def redact_user_lines() -> None:
 
 
 def debug_enabled() -> bool:
-    """Whether DEBUG events are written; check it before gathering their fields."""
+    """Return whether DEBUG events are written; check this before computing their fields."""
     return _Sinks.threshold <= _LEVELS["DEBUG"]
 
 
@@ -107,19 +95,9 @@ def log_event(
     code: str = "",
     **fields: Any,
 ) -> None:
-    """Write one event, such as `log_event("aborted", transaction=id, code="E_TIMEOUT")`.
+    """Write one of the `EVENTS`, such as `log_event("aborted", transaction=id, code=code)`.
 
-    Args:
-        event: what happened, in snake_case; see `event_names.py`.
-        level: DEBUG, INFO, WARNING, ERROR or CRITICAL.
-        transaction: its id.
-        service: the participant's name.
-        step: the step's name.
-        status: a state or an answer.
-        attempt: from 1.
-        code: an error or refusal code.
-        fields: anything else that fits JSON, with the unit of a time in its name; `message` is for
-            people.
+    Extra `fields` must be JSON-serialisable. By convention, `message` holds text for people.
     """
     if _LEVELS[level] < _Sinks.threshold:
         return
@@ -147,7 +125,7 @@ def _remove_handlers() -> None:
 
 
 def _fields_of(record: Record) -> dict[str, Any]:
-    """An event's fields; a line that user code wrote through loguru becomes the event "log"."""
+    """Return an event's fields; a line logged by user code becomes the event "log"."""
     own = record["extra"].get("raytx")
     if isinstance(own, dict):
         return own
@@ -213,7 +191,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _drop_old(role: str, directory: Path) -> None:
-    """Delete the oldest files of a role's ended processes: every restart begins a new file."""
+    """Delete the oldest files of a role's exited processes; every restart starts a new file."""
     own = re.compile(rf"{re.escape(role)}-(\d+)(?:\..+)?\.jsonl")
     old = []
     for path in directory.iterdir():
@@ -225,7 +203,7 @@ def _drop_old(role: str, directory: Path) -> None:
 
 
 def iso(at_ms: int) -> str:
-    """Format a time (Unix ms) in UTC; 0 becomes an empty text."""
+    """Format Unix ms as ISO 8601 in UTC; 0 becomes ""."""
     if not at_ms:
         return ""
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
@@ -241,7 +219,7 @@ class Traceback(NamedTuple):
 
     @property
     def error(self) -> str:
-        """Type and message of the exception: the first line after the last source line."""
+        """The exception's type and message: the first line after the last source line."""
         lines = self.text.splitlines()
         source = [number for number, line in enumerate(lines) if line.startswith("  ")]
         rest = lines[source[-1] + 1 :] if source else lines
@@ -257,13 +235,7 @@ class _Event(msgspec.Struct):
 
 
 def newest_tracebacks(logs: Path, transaction: str, began_ms: int) -> list[Traceback]:
-    """The newest traceback of every step that raised; none if the logs have been deleted.
-
-    Args:
-        logs: the directory of the event logs.
-        transaction: its id.
-        began_ms: when it began, Unix ms: older files are skipped.
-    """
+    """Return the newest traceback of each step, skipping files older than `began_ms`."""
     newest: dict[str, Traceback] = {}
     for one in _tracebacks(logs, transaction, began_ms):
         newest[one.step] = max(one, newest.get(one.step, one), key=lambda found: found.at_ms)
@@ -295,7 +267,7 @@ def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:
 
 
 def _file_ends(logs: Path, began_ms: int) -> Iterator[bytes]:
-    """The ends of the files that were written since a time, the newest file first."""
+    """Yield the end of each file written since `began_ms`, the newest first."""
     files = []
     for path in logs.glob("*.jsonl"):
         try:

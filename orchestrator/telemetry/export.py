@@ -1,11 +1,11 @@
-"""Export an actor's metrics to Ray at intervals, and so to Prometheus, which reads Ray's agents.
+"""Exports an actor's metrics to Ray's agent at intervals, where Prometheus scrapes them.
 
-A histogram is exported as counters: one per bucket with its bound as the label `le`, `_sum` and
-`_count`, which `histogram_quantile` reads as usual. (Ray's own Histogram takes one call per value
-in the actor, and its agent records them one by one again.)
+A histogram is exported as counters (one per bucket with the label `le`, plus `_sum` and `_count`),
+which `histogram_quantile` reads as usual. Ray's own Histogram would cost one call per value, both
+in the actor and in the agent.
 
-Counters are raised by the difference since the last export, because Ray's agent keeps their totals
-when an actor is restarted.
+Counters are incremented by the change since the last export, because Ray's agent keeps their totals
+when an actor restarts.
 """
 
 from __future__ import annotations
@@ -40,15 +40,9 @@ Labels = dict[str, str]
 async def export(
     actor: str, namespace: str, gather: Callable[[], dict[str, Any]], every_ms: int
 ) -> None:
-    """Export an actor's metrics to Ray for as long as it lives.
+    """Export an actor's metrics forever; return at once if `every_ms` is 0 or Ray is absent.
 
-    It returns at once where the export is switched off, or in a process without Ray.
-
-    Args:
-        actor: its name.
-        namespace: of the actor. (Ray's runtime context has the job's instead.)
-        gather: returns its metrics.
-        every_ms: how often; 0 = never.
+    The actor's `namespace` is passed in because Ray's runtime context has the job's instead.
     """
     # Not imported here, since that takes a second: an actor has imported it.
     ray = sys.modules.get("ray")
@@ -60,13 +54,7 @@ async def export(
 
 
 class Exporter:
-    """Exports what has changed since the last time; for the actor's event loop.
-
-    Args:
-        labels: of every series: the deployment and the actor.
-        gather: returns the actor's metrics, see `raytx.orchestrator.telemetry.metrics`.
-        sink: where they are exported to.
-    """
+    """Exports the changes since the last export; runs on the actor's event loop."""
 
     def __init__(self, labels: Labels, gather: Callable[[], dict[str, Any]], sink: RaySink) -> None:
         self._labels, self._gather, self._sink = labels, gather, sink
@@ -74,7 +62,6 @@ class Exporter:
         self._exported: dict[tuple[str, ...], float] = {}
 
     async def run(self, every_ms: int) -> None:
-        """Export for ever, every `every_ms`; only the first failure is logged."""
         is_logged = False
         while True:
             await asyncio.sleep(every_ms / 1_000)
@@ -90,7 +77,6 @@ class Exporter:
                 is_logged = True
 
     async def flush(self) -> None:
-        """Export once, a few series at a time."""
         for number, (name, labels, amount, rises) in enumerate(
             samples(self._gather()["metrics"]), start=1
         ):
@@ -111,10 +97,7 @@ class Exporter:
 
 
 def samples(metrics: dict[str, list[dict[str, Any]]]) -> Iterator[tuple[str, Labels, float, bool]]:
-    """Convert metrics to samples: name, labels, value, and whether it is a counter.
-
-    The name has the prefix of raytx, but not Ray's prefix and suffix.
-    """
+    """Yield (name, labels, value, is a counter); names lack Ray's prefix and suffix."""
     for name, found in metrics.items():
         metric = METRICS[name]
         for series in found:

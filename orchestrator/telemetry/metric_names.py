@@ -17,8 +17,6 @@ HISTOGRAM_PARTS = (BUCKET, "sum", "count")
 
 
 class Type(StrEnum):
-    """How a metric behaves."""
-
     # Rises from 0 at the start of its process.
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -26,7 +24,7 @@ class Type(StrEnum):
 
 
 class Metric(NamedTuple):
-    """One metric; its unit is the end of its name."""
+    """A metric; its name ends with its unit."""
 
     name: str
     type: Type
@@ -142,13 +140,9 @@ METRICS: dict[str, Metric] = {
 
 
 def described(name: str) -> tuple[str, tuple[str, ...]]:
-    """Description and labels of an exported metric, without the labels of actor and deployment.
+    """Return the description and labels of an exported metric, or raise KeyError.
 
-    Args:
-        name: without prefixes and `_total`.
-
-    Raises:
-        KeyError: no metric is exported under this name.
+    `name` has no prefix and no `_total`. The actor and deployment labels are not included.
     """
     metric = METRICS.get(name)
     if metric is not None and metric.type is not Type.HISTOGRAM:
@@ -162,5 +156,5 @@ def described(name: str) -> tuple[str, tuple[str, ...]]:
 
 
 def deployment_label(namespace: str) -> str:
-    """The label of a data directory, from the Ray namespace of its actors in one run."""
+    """Derive a label that is stable across runs from the Ray namespace of one run."""
     return namespace.rpartition("-")[0]

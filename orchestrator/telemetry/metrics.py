@@ -1,10 +1,8 @@
-"""The metrics of one actor as plain data: how they are collected, and what can be read from them.
+"""Collects an actor's metrics as plain data, and computes rates and quantiles from two readings.
 
-`{"since_ms": ..., "at_ms": ..., "metrics": {name: [series, ...]}}`, times in Unix ms. A series has
-its labels. A counter or gauge has a `value` too; a histogram has `count`, `sum`, `p50`, `p90`,
-`p99`, `max`, and `counts` by bucket. Totals count from the start of the process.
-
-Two such readings of an actor give rates and quantiles of the time between them.
+A reading is `{"since_ms": ..., "at_ms": ..., "metrics": {name: [series, ...]}}`. A series has its
+labels and either a `value` or, for a histogram, `count`, `sum`, `p50`, `p90`, `p99`, `max` and the
+`counts` per bucket. Totals cover the lifetime of the process.
 """
 
 from __future__ import annotations
@@ -34,11 +32,7 @@ Status = Mapping[str, Any]
 
 
 class MetricsSnapshot:
-    """Collects the metrics of one actor; every name and label must be in `metric_names.py`.
-
-    Args:
-        since_ms: when the process began to count, Unix ms.
-    """
+    """Collects one actor's metrics; every name and label must be in `metric_names.py`."""
 
     def __init__(self, since_ms: int) -> None:
         self._since_ms = since_ms
@@ -46,20 +40,15 @@ class MetricsSnapshot:
         self._known: dict[tuple[str, ...], Series] = {}
 
     def value(self, name: str, value: float, **labels: str) -> None:
-        """Add a value to a series of a counter or a gauge.
-
-        Labels are redacted and shortened. Values whose labels are the same after that are added up.
-        """
+        """Add to a counter or gauge; series whose redacted, shortened labels match are merged."""
         series = self._add(name, labels)
         series["value"] = series.get("value", 0) + value
 
     def refused(self, counts: Mapping[str, int]) -> None:
-        """Add the connections that an actor has refused, by reason; see `Endpoint.refused`."""
         for reason, count in counts.items():
             self.value("connections_refused", count, reason=reason)
 
     def histogram(self, name: str, histogram: Histogram, **labels: str) -> None:
-        """Add a series of a histogram, with its quantiles."""
         series = self._add(name, labels)
         series |= {
             "count": sum(histogram.counts),
@@ -73,7 +62,6 @@ class MetricsSnapshot:
         }
 
     def plain(self) -> dict[str, Any]:
-        """The metrics as plain data, with the present time."""
         return {
             "since_ms": self._since_ms,
             "at_ms": time.time_ns() // 1_000_000,
@@ -183,20 +171,14 @@ class MetricsWindow:
 
 
 def series(metrics: MetricValues | None, name: str, **labels: str) -> list[dict[str, Any]]:
-    """The series of a metric that have these labels.
-
-    Args:
-        metrics: of one actor; None or {} where it did not answer, which has no series.
-        name: see `raytx.orchestrator.telemetry.metric_names`.
-        labels: those that must match; other labels may have any value.
-    """
+    """Return the series that have these labels; an actor that did not answer has none."""
     assert name in METRICS, name
     found = ((metrics or {}).get("metrics") or {}).get(name, [])
     return [one for one in found if all(one[label] == text for label, text in labels.items())]
 
 
 def total(metrics: MetricValues | None, name: str, **labels: str) -> float:
-    """Add up the matching series: a counter's or gauge's values, or a histogram's counts."""
+    """Sum the values of the matching series, or the counts of a histogram."""
     values: list[float] = [
         one["value"] if "value" in one else one["count"] for one in series(metrics, name, **labels)
     ]
@@ -204,12 +186,9 @@ def total(metrics: MetricValues | None, name: str, **labels: str) -> float:
 
 
 def quantile(bounds: list[float], counts: list[int], share: float) -> float | None:
-    """Estimate a quantile from a histogram, evenly within a bucket; None without values.
+    """Estimate a quantile (`share` 0.99 is p99) by interpolating within its bucket.
 
-    Args:
-        bounds: of the buckets, rising; values above the last one count as that one.
-        counts: by bucket, one more than bounds.
-        share: 0.99 for the 99th percentile.
+    `counts` has one more entry than `bounds`; values in that last bucket count as the last bound.
     """
     rank = sum(counts) * share
     below, lower = 0, 0.0
@@ -221,12 +200,10 @@ def quantile(bounds: list[float], counts: list[int], share: float) -> float | No
 
 
 def database_bytes(path: Path) -> int:
-    """Size of a SQLite database with its write-ahead log; a missing file counts as 0."""
     return sum(_bytes(name) for name in (str(path), f"{path}-wal"))
 
 
 def directory_bytes(path: Path) -> int:
-    """Size of the files in a directory; a missing one counts as 0."""
     try:
         with os.scandir(path) as entries:
             return sum(_bytes(entry.path) for entry in entries)
@@ -235,7 +212,6 @@ def directory_bytes(path: Path) -> int:
 
 
 def free_bytes(path: Path) -> int:
-    """Room left on the disk of a directory; 0 where the disk cannot be read."""
     try:
         found = os.statvfs(path)
     except OSError:
@@ -258,7 +234,7 @@ def _split(metrics: MetricValues, label: str, values: Iterable[str]) -> dict[str
 
 
 def _label(text: str) -> str:
-    """A label's value, in ASCII as Ray requires; a code may be any text of a service."""
+    """Convert a label's value to ASCII, as Ray requires; a service's code may be any text."""
     plain: str = redact(str(text))
     return plain.encode("ascii", "backslashreplace").decode()[:LABEL_LENGTH_MAX]
 

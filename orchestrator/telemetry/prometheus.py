@@ -1,8 +1,4 @@
-"""Read and write metrics in Prometheus' text format, under the names that Ray exports them by.
-
-`scrape` reads them from Ray's metrics agents; `to_text` writes those that actors have in their
-status.
-"""
+"""Reads and writes Prometheus's text format, using the names under which Ray exports metrics."""
 
 from __future__ import annotations
 
@@ -40,19 +36,16 @@ _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) -> str:
-    """The lines of raytx's metrics from all these agents; a comment names each silent one.
+    """Fetch raytx's metrics from all agents (host:port); a comment names each one that fails.
 
-    Args:
-        agents: host:port of each; they are asked at once.
-        headers: with Ray's authentication token, which agents require from Ray 2.61 on.
-        timeout_s: how long to wait for each.
+    `headers` carry Ray's authentication token, which agents require since Ray 2.61.
     """
     with ThreadPoolExecutor(_AGENTS_AT_ONCE) as pool:
         return "".join(pool.map(lambda agent: _scrape_agent(agent, headers, timeout_s), agents))
 
 
 def of_deployment(scraped: str, namespace: str) -> str:
-    """Keep one deployment's samples of a scrape, and those of one metric together."""
+    """Keep one deployment's samples, grouped by metric."""
     label = f'{DEPLOYMENT}="{deployment_label(namespace)}"'
     silent: list[str] = []
     families: dict[str, dict[str, None]] = {}
@@ -67,24 +60,17 @@ def of_deployment(scraped: str, namespace: str) -> str:
 
 
 def has_samples(text: str) -> bool:
-    """Whether a scrape has more than comments."""
     return any(line.startswith(OWN) for line in text.splitlines())
 
 
 def own_lines(text: str) -> str:
-    """The lines about raytx's metrics, with their comments."""
     return "".join(
         f"{line}\n" for line in text.splitlines() if _COMMENT.sub("", line).startswith(OWN)
     )
 
 
 def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
-    """What a scrape of these actors would return; those that did not answer are left out.
-
-    Args:
-        statuses: of actors, with their metrics.
-        namespace: of these actors.
-    """
+    """Render the actors' statuses as a scrape would return them."""
     deployment = {DEPLOYMENT: deployment_label(namespace)}
     families: dict[str, list[str]] = {}
     for status in statuses:
@@ -102,10 +88,7 @@ def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
 
 
 def write_targets(path: Path, agents: Iterable[str]) -> None:
-    """Write the file that tells Prometheus the agents (host:port), atomically.
-
-    Prometheus reads it by `file_sd_configs`.
-    """
+    """Atomically write the list of agents for Prometheus's `file_sd_configs`."""
     draft = path.with_suffix(".new")
     draft.unlink(missing_ok=True)
     with os.fdopen(
@@ -116,7 +99,7 @@ def write_targets(path: Path, agents: Iterable[str]) -> None:
 
 
 def agents_of(nodes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Host and port of the metrics agents of live nodes; `nodes` comes from `ray.nodes()`."""
+    """Return host:port of the metrics agent on each live node of `ray.nodes()`."""
     return [
         f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"
         for node in nodes

@@ -1,7 +1,4 @@
-"""Write OpenTelemetry spans, with a tracer provider that the user's own function creates.
-
-The setting `tracing` names that function. raytx chooses the ids of some spans itself.
-"""
+"""Writes OpenTelemetry spans through the provider that the `tracing` setting's function creates."""
 
 from __future__ import annotations
 
@@ -33,26 +30,13 @@ Attributes = Mapping[str, str | int | bool]
 
 
 class SpanEvent(NamedTuple):
-    """An event within a span; `at_ns` is Unix time, ns."""
-
     name: str
     at_ns: int
     attributes: Attributes
 
 
 class WholeSpan(NamedTuple):
-    """A span that has ended.
-
-    Attributes:
-        name: of the span.
-        under: its parent's place in a trace.
-        span_id: 16 hexadecimal digits.
-        began_ns: Unix time, ns.
-        ended_ns: Unix time, ns.
-        attributes: of the span.
-        events: in the order of time.
-        error: a code, where the span's status is an error.
-    """
+    """A finished span; times are Unix ns, and `error` is a code if the span failed."""
 
     name: str
     under: TraceParent
@@ -65,15 +49,10 @@ class WholeSpan(NamedTuple):
 
 
 def open_tracer(path: str, actor: str, data_dir: Path) -> Tracer | None:
-    """Create an actor's tracer; None where the user's function fails, which is logged.
+    """Create an actor's tracer. If the user's function fails, log that and return None.
 
-    Transactions go on without spans then.
-
-    Args:
-        path: the setting `tracing`.
-        actor: the actor's name. The function is called with it and the data directory; it returns a
-            provider, or installs one for the whole process and returns None.
-        data_dir: of the deployment.
+    The function at `path` receives the actor's name and the data directory. It returns a provider,
+    or installs a global one and returns None.
     """
     try:
         provider = load(path)(actor, data_dir)
@@ -84,21 +63,12 @@ def open_tracer(path: str, actor: str, data_dir: Path) -> Tracer | None:
 
 
 def check_tracing(path: str | None) -> None:
-    """Refuse a setting `tracing` that cannot be loaded; None switches tracing off.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
+    """Raise E_CONFIG if the `tracing` setting cannot be loaded."""
     if path is not None:
         load(path)
 
 
 def load(path: str) -> Callable[[str, Path], Any]:
-    """The function that the setting `tracing` names, `module:callable`.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming what could not be found.
-    """
     module, _, attribute = path.partition(":")
     try:
         found = getattr(importlib.import_module(module), attribute)
@@ -114,7 +84,6 @@ def load(path: str) -> Callable[[str, Path], Any]:
 
 
 def failed(error: Exception) -> None:
-    """Log that this process writes no more spans."""
     log_event(
         "tracing_failed",
         level="ERROR",
@@ -124,7 +93,7 @@ def failed(error: Exception) -> None:
 
 
 def current_traceparent() -> str:
-    """The `traceparent` of OpenTelemetry's current span; empty where there is none."""
+    """Return the `traceparent` of OpenTelemetry's current span, or ""."""
     context = trace.get_current_span().get_span_context()
     if not context.is_valid:
         return ""
@@ -136,14 +105,7 @@ def current_traceparent() -> str:
 
 
 class Tracer:
-    """Starts and writes spans; use it from one thread.
-
-    Args:
-        provider: an OpenTelemetry SDK's TracerProvider.
-
-    Raises:
-        DefiniteError: E_CONFIG: the ids of this provider's spans cannot be chosen.
-    """
+    """Starts and writes spans, from one thread. Needs an SDK provider to choose span ids."""
 
     def __init__(self, provider: Any) -> None:
         self._tracer: Any = provider.get_tracer("raytx", version("raytx"))
@@ -160,7 +122,7 @@ class Tracer:
         self._tracer.sampler = _DecidedRoots(self._sampler, ALWAYS_ON)
 
     def new_trace(self, name: str, attributes: Attributes) -> TraceParent:
-        """Begin a trace for a transaction without one; the provider's sampler decides on it."""
+        """Start a trace for a transaction that has none; the provider's sampler decides on it."""
         trace_id = self._ids.generate_trace_id()
         result = self._sampler.should_sample(
             None, trace_id, name, SpanKind.INTERNAL, dict(attributes), ()
@@ -177,14 +139,12 @@ class Tracer:
         *,
         kind: SpanKind = SpanKind.INTERNAL,
     ) -> Span:
-        """Start a span with a new id under a parent."""
         span: Span = self._tracer.start_span(
             name, context=_context(under), kind=kind, attributes=dict(attributes)
         )
         return span
 
     def write(self, whole: WholeSpan) -> None:
-        """Write a span that has ended, with its own id."""
         self._ids.trace_id = int(whole.under.trace_id, 16)
         self._ids.span_id = int(whole.span_id, 16)
         try:
@@ -224,7 +184,7 @@ class _ChosenIds:
 
 
 class _DecidedRoots:
-    """A sampler that samples every root span: the decision for it was made before and is stored."""
+    """Samples every root span, because its sampling decision was made earlier and stored."""
 
     def __init__(self, own: Any, always: Any) -> None:
         self._own, self._always = own, always
@@ -240,7 +200,7 @@ class _DecidedRoots:
 
 
 def _context(under: TraceParent) -> Context:
-    """The context of the parent alone: the process's current span belongs to something else."""
+    """Return a context with only the parent; the process's current span is unrelated."""
     if under.is_root:
         return Context()
     parent = SpanContext(

@@ -1,9 +1,8 @@
-"""End a process that is alive but makes no progress, so that Ray starts another one.
+"""Terminates a process that is alive but makes no progress, so that Ray starts a new one.
 
-From outside, a process in an endless handler or an endless request builder looks healthy: it runs,
-and its connections are open. So a thread of its own checks at intervals whether the work under way
-is still the same. It counts checks, not time: a check that comes late shows that the process was
-stopped or the machine suspended, and does not count.
+From outside, a process stuck in a handler or request builder looks healthy. A separate thread
+therefore checks at intervals whether the same work is still running. It counts checks rather than
+time: a late check means that the process or machine was suspended, and is ignored.
 """
 
 from __future__ import annotations
@@ -33,14 +32,10 @@ _STDERR = 2
 
 
 class Watchdog:
-    """Watches the event loop that creates it, and what `watch` adds.
+    """Watches the event loop that creates it, and any work added with `watch`.
 
-    Args:
-        stuck_after_ms: work without progress for so long ends the process; it must be far above the
-            slowest commit of a disk.
-        clock: seconds that never run backwards.
-        end: called with what is stuck, for how many ms, and its thread's stack; must end the
-            process.
+    `stuck_after_ms` must be far above the slowest disk commit. `end` receives the name of the stuck
+    work, the duration and the thread's stack, and must terminate the process.
     """
 
     def __init__(
@@ -61,29 +56,22 @@ class Watchdog:
         self._watched_loop = _Watched("event loop", self._loop_progress, lambda: self._loop_thread)
 
     def watch(self, what: str, progress: Callable[[], object], thread: Callable[[], int]) -> None:
-        """Watch something else.
+        """Watch more work, which runs in the thread whose ident `thread` returns.
 
-        Args:
-            what: its name, for the log.
-            progress: returns None while no work is under way; otherwise a value that changes with
-                every progress.
-            thread: returns the ident of the thread that does the work.
+        `progress` returns None while idle, and otherwise a value that changes as the work advances.
         """
         self._watched.append(_Watched(what, progress, thread))
 
     def start(self) -> None:
-        """Check at intervals, in a thread, until the watchdog or the event loop is closed."""
         guard = _Guard(self._stuck_after_ms / 1_000)
         guard.arm()
         self._checked_s = self._clock()
         threading.Thread(target=self._run, args=(guard,), name="watchdog", daemon=True).start()
 
     def close(self) -> None:
-        """Stop checking."""
         self._closed.set()
 
     def check(self) -> None:
-        """Check everything once, and end the process if something is stuck."""
         now_s = self._clock()
         counts = now_s - self._checked_s < self._pause_s * LATE_FACTOR
         self._checked_s = now_s
@@ -92,10 +80,7 @@ class Watchdog:
                 self._end(watched.what, self._stuck_after_ms, _stack(watched.thread()))
 
     def _loop_progress(self) -> object:
-        """None while the loop runs callbacks; otherwise a value that changes with every progress.
-
-        Work that runs on the loop keeps it from running callbacks, so its progress counts too.
-        """
+        """Return None while the loop runs callbacks; progress of work on the loop also counts."""
         sent = self._probe.progress()
         on_loop = [work for work in self._watched if work.thread() == self._loop_thread]
         return None if sent is None else (sent, *(work.progress() for work in on_loop))
@@ -110,11 +95,7 @@ class Watchdog:
 
 
 class ProgressCounter:
-    """Counts jobs that run one at a time, each in a `with` block, in whichever thread.
-
-    Attributes:
-        count: odd while a job is under way.
-    """
+    """Counts jobs that run one at a time in `with` blocks; `count` is odd during a job."""
 
     __slots__ = ("count",)
 
@@ -128,27 +109,21 @@ class ProgressCounter:
         self.count += 1
 
     def step(self) -> None:
-        """Report progress of the present job."""
         self.count += 2
 
     def progress(self) -> int | None:
-        """A number that changes with every progress; None while no job is under way."""
         return self.count if self.count % 2 else None
 
 
 class LoopProbe:
-    """Checks from another thread whether an event loop still runs callbacks.
-
-    Args:
-        loop: the event loop.
-    """
+    """Checks from another thread whether an event loop still runs callbacks."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._sent = self._answered = 0
 
     def progress(self) -> int | None:
-        """The number of the callback that the loop has yet to run; None if it has run all."""
+        """Return the number of the callback that is still pending, or None."""
         if self._answered == self._sent:
             self._sent += 1
             try:
@@ -164,8 +139,6 @@ class LoopProbe:
 
 
 class _Watched:
-    """Something that is watched, and the number of checks in a row without progress."""
-
     __slots__ = ("checks", "progress", "seen", "thread", "what")
 
     def __init__(
@@ -176,11 +149,7 @@ class _Watched:
         self.checks = 0
 
     def check(self, *, counts: bool) -> int:
-        """Check once; returns how many checks in a row have seen no progress.
-
-        Args:
-            counts: False for a late check, which is not counted.
-        """
+        """Return the number of consecutive checks without progress; late ones are not counted."""
         found = self.progress()
         if found is None or found != self.seen:
             self.seen, self.checks = found, 0
@@ -190,11 +159,11 @@ class _Watched:
 
 
 class _Guard:
-    """Ends the process where C code keeps the interpreter's lock, so that no Python thread runs.
+    """Terminates the process if C code holds the GIL, so that no Python thread can run.
 
-    A regular expression that backtracks endlessly is such a case. The kernel counts the CPU time of
-    the whole process, which does not pass while the process is stopped. Then SIGPROF writes the
-    stacks of all threads to stderr and ends the process.
+    A regular expression that backtracks forever is an example. The kernel counts the process's CPU
+    time, which does not advance while it is stopped. SIGPROF then dumps all stacks to stderr and
+    kills the process.
     """
 
     def __init__(self, cpu_s: float) -> None:
@@ -202,11 +171,9 @@ class _Guard:
         faulthandler.register(signal.SIGPROF, file=_STDERR, all_threads=True, chain=True)
 
     def arm(self) -> None:
-        """Start the countdown again: the watchdog's thread has run."""
         signal.setitimer(signal.ITIMER_PROF, self._cpu_s)
 
     def disarm(self) -> None:
-        """Stop the countdown."""
         signal.setitimer(signal.ITIMER_PROF, 0)
 
 
