@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
@@ -20,18 +21,12 @@ from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, 
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import Resolved, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.runtime.participant import LedgerReader, StepState
-    from raytx.orchestrator.transaction_log.reader import TransactionSummary
 
 # Called with the stage, the transactions judged so far, and their total.
 Progress = Callable[[str, int, int], None]

@@ -6,18 +6,15 @@ the ledgers. A row is valid if it fits any state that the transaction had in bet
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.core.records import State
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-
-    from raytx.orchestrator.core.saga import Step
-    from raytx.orchestrator.runtime.participant import StepState
+from raytx.orchestrator.core.saga import Step
+from raytx.orchestrator.runtime.participant import StepState
 
 ABSENT: Final = ""
 

@@ -16,6 +16,7 @@ from raytx.orchestrator.core.records import Act, Pauses
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -23,7 +24,6 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 if TYPE_CHECKING:
     from raytx.orchestrator.client.client import Client
     from raytx.orchestrator.client.handle import Handle
-    from raytx.orchestrator.storage.log_rows import StoredAct
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000

@@ -7,11 +7,13 @@ voted.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from enum import StrEnum
 from itertools import accumulate, pairwise
 from math import log1p
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -19,20 +21,14 @@ from raytx.orchestrator.core.records import Act, Begun, Decided, Decision, Ended
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.trace_context import parse
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
-    from raytx.orchestrator.transaction_log.reader import StoredRecord
 
 LOG_SOURCE = "log"
 # Events of the same millisecond are sorted by these ranks.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -25,14 +26,12 @@ from raytx.orchestrator.cli.options import (
 from raytx.orchestrator.cli.output import Typed, print_note, print_result, report_errors
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raytx.orchestrator.admin.audit import AuditReport
     from raytx.orchestrator.admin.backup import Backup
-    from raytx.orchestrator.storage.place import Place
 
 
 def backup(

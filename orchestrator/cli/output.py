@@ -11,16 +11,17 @@ import re
 import shlex
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import typer
 from msgspec.structs import astuple
 from rich.cells import cell_len
-from rich.console import Console, Group
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.padding import Padding
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
@@ -29,16 +30,11 @@ from rich.text import Text
 from raytx.orchestrator.admin.health import describe_loss
 from raytx.orchestrator.admin.number_text import number
 from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-    from pathlib import Path
-
-    from rich.console import ConsoleOptions, RenderableType, RenderResult
-
     from raytx.orchestrator.admin.audit import AuditReport
-    from raytx.orchestrator.storage.place import DeploymentRecord
 
 EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
 # A command in a text, unless it names a data directory or needs none

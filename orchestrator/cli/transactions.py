@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -42,13 +42,13 @@ from raytx.orchestrator.transaction_log.names import (
     deployed_names,
     unknown_code_hint,
 )
-from raytx.orchestrator.transaction_log.reader import Change, LogFollower, LogReader
+from raytx.orchestrator.transaction_log.reader import (
+    Change,
+    LogFollower,
+    LogReader,
+    TransactionSummary,
+)
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from raytx.orchestrator.transaction_log.reader import TransactionSummary
 
 WIDE = 130
 # The terminal width from which a column is shown.

@@ -9,25 +9,19 @@ from __future__ import annotations
 import itertools
 import threading
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from starlette.responses import RedirectResponse
+from starlette.datastructures import QueryParams
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
 
-from raytx.orchestrator.console.queries import ACTION_STATES, BULK_ACTIONS, filters_of
+from raytx.orchestrator.console.pages import Site
+from raytx.orchestrator.console.queries import ACTION_STATES, BULK_ACTIONS, Brief, filters_of
 from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from starlette.datastructures import QueryParams
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from raytx.orchestrator.console.pages import Site
-    from raytx.orchestrator.console.queries import Brief
 
 # In one action
 TRANSACTIONS_MAX = 500

@@ -9,16 +9,12 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import format_duration, plain_number, short_number
-from raytx.orchestrator.admin.timeline import Phase, Scale, lanes, times_of
+from raytx.orchestrator.admin.timeline import Lane, Phase, Scale, Timeline, lanes, times_of
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from raytx.orchestrator.admin.timeline import Lane, Timeline
 
 # Rates and percentiles are those of this time
 WINDOW_MS = 5_000

@@ -5,21 +5,18 @@ from __future__ import annotations
 import threading
 import time
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.admin.operator import Operator
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.console.charts import RecentMetrics, Sample
-from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.user_code import describe_failure
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.deploy.attachment import Deployment
-    from raytx.orchestrator.storage.place import Place
 
 SAMPLE_S = 1.0
 # How long a sample waits for the slowest actor

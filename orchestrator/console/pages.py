@@ -6,15 +6,18 @@ import json
 import re
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
-from starlette.responses import HTMLResponse, RedirectResponse
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.orchestrator.admin import health
+from raytx.orchestrator.admin.health import Observed
 from raytx.orchestrator.admin.number_text import (
     UNKNOWN,
     age,
@@ -28,25 +31,14 @@ from raytx.orchestrator.admin.number_text import (
 )
 from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
 from raytx.orchestrator.console.charts import picture, plots
-from raytx.orchestrator.console.connection import ConnectionState
-from raytx.orchestrator.console.queries import LIMIT_MAX, TEXT_LENGTH_MAX, filters_of
-from raytx.orchestrator.console.security import NAME_DEFAULT
+from raytx.orchestrator.console.connection import Connection, ConnectionState, ConnectionStatus
+from raytx.orchestrator.console.queries import LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
+from raytx.orchestrator.console.security import NAME_DEFAULT, Access
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from raytx.orchestrator.admin.health import Observed
-    from raytx.orchestrator.console.connection import Connection, ConnectionStatus
-    from raytx.orchestrator.console.queries import Queries
-    from raytx.orchestrator.console.security import Access
 
 # The browser's time zone, stored by the pages' script
 ZONE_COOKIE = "raytx_zone"

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
@@ -15,22 +16,17 @@ import msgspec
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
 from raytx.orchestrator.core.ids import is_id
+from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.typed_times import parse_moment
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from raytx.orchestrator.core.records import Pause
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.storage.log_rows import StoredAct
 
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200

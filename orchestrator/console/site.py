@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
 
 from raytx.orchestrator.console.actions import ActionPages
+from raytx.orchestrator.console.connection import Connection
 from raytx.orchestrator.console.pages import ROUTES, Site, remedy_of
-from raytx.orchestrator.console.security import WRONG_HOST, Guard, RequestRefused
+from raytx.orchestrator.console.queries import Queries
+from raytx.orchestrator.console.security import WRONG_HOST, Access, Guard, RequestRefused
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.types import ASGIApp
-
-    from raytx.orchestrator.console.connection import Connection
-    from raytx.orchestrator.console.queries import Queries
-    from raytx.orchestrator.console.security import Access
 
 _STATUS_OF = {
     ErrorCode.UNKNOWN: 404,

@@ -10,7 +10,9 @@ import contextlib
 import os
 import re
 import sys
+from collections.abc import Iterator
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -20,9 +22,6 @@ from loguru import logger
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
     from loguru import Record
 
     from raytx.orchestrator.core.settings import LogLevel

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metric_names import (
@@ -26,9 +27,6 @@ from raytx.orchestrator.telemetry.metric_names import (
     deployment_label,
     described,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 # So many series are exported before the event loop runs other work.
 SERIES_AT_ONCE = 32

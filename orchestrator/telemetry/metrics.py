@@ -11,14 +11,13 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from raytx.orchestrator.core.counters import Histogram
 
 LABEL_LENGTH_MAX = 64

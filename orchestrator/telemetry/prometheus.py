@@ -6,9 +6,11 @@ import json
 import os
 import re
 import urllib.request
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from raytx.orchestrator.telemetry.export import samples
 from raytx.orchestrator.telemetry.metric_names import (
@@ -19,10 +21,6 @@ from raytx.orchestrator.telemetry.metric_names import (
     deployment_label,
     described,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
 
 # File in the data directory that lists the agents, while a deployment runs on its own Ray head.
 TARGETS = "prometheus.json"

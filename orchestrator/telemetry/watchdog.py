@@ -15,12 +15,9 @@ import sys
 import threading
 import time
 import traceback
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 # Work is stuck after so many checks without progress, spread over `stuck_after_ms`.
 CHECKS = 30
