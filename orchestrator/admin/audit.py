@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, judge, judge_unknown
+from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import Resolved, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -287,15 +288,15 @@ class _Audit:
         report.committed, report.aborted = first.committed, first.aborted
         if report.open:
             report.left_out.append(
-                f"{report.open} open transactions: what they hold, and how they will end"
+                f"the holds and outcomes of {plural(report.open, 'open transaction')}"
             )
         if self._moved:
             report.left_out.append(
-                f"{self._moved} transactions that changed while the databases were being opened"
+                f"{plural(self._moved, 'transaction')} that changed while the audit was starting"
             )
         for (saga, version), count in sorted(self._undefined.items()):
             report.left_out.append(
-                f"missing rows of {count} transactions: "
+                f"missing rows of {plural(count, 'transaction')}: "
                 f"the app has no saga {saga!r} version {version}"
             )
         if self._purged_rows:

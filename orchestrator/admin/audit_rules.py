@@ -104,7 +104,7 @@ _UNFINISHED: Final[Mapping[State, State]] = {
     else State.PREPARING
     for state, path in _PATHS.items()
 }
-# ASKED: a call outside may have taken something there.
+# ASKED means that an external call may have reserved something.
 _HELD_ROWS: Final = frozenset({"PREPARED", "ASKED"})
 _DECIDED_ROWS: Final = frozenset({"COMMITTED", "ROLLED_BACK", "DONE"})
 
@@ -225,7 +225,7 @@ def _wrong(
         f"but the transaction is {state.name}"
     )
     if row_state in _HELD_ROWS and state in _ENDED:
-        return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: what it holds is never released")
+        return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: its hold will never be released")
     if row_state in _DECIDED_ROWS and state is State.PREPARING:
         return Violation(
             Check.DURABILITY, transaction, f"{text}: it acted on a decision that is not stored"

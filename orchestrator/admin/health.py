@@ -10,10 +10,11 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
@@ -35,7 +36,7 @@ SERVICE_ACTOR_PREFIX = "service-"
 class Severity(StrEnum):
     # Something is refused, or makes no progress.
     BAD = "bad"
-    # Somebody should look.
+    # It needs attention, but transactions still run.
     WARN = "warn"
 
 
@@ -61,7 +62,7 @@ class Observed:
     without_reserve: Sequence[str] = ()
     free_bytes: int | None = None
     unauthenticated: str = ""
-    paused: Sequence[str] = field(default=())
+    paused: Sequence[str] = ()
     losses: Sequence[Loss] = ()
     unreadable: str = ""
 
@@ -117,7 +118,7 @@ def describe_loss(loss: Loss) -> Advice:
         Severity.BAD if loss.turns else Severity.WARN,
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
         f"outcomes that callers got from {iso(loss.kept_ms)} until then may not hold: submit "
-        "their keys again, and compare with outside systems (docs/how-to/failover.md)",
+        "their keys again, and compare with external systems (docs/how-to/failover.md)",
     )
 
 
@@ -126,14 +127,16 @@ def database_away(observed: Observed) -> Iterator[Advice]:
     if waiting:
         yield Advice(
             Severity.BAD,
-            f"the database is away or full: {', '.join(map(_log_role, waiting))} waiting for "
+            f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} waiting for "
             f"{waiting[0]['waiting_for']}",
-            "start the server, promote its standby or make room; `raytx doctor` checks it. Leave "
-            "the deployment running: transactions continue automatically",
+            "start the server, promote its standby or free disk space (`raytx doctor`). "
+            "Leave the deployment running: transactions continue automatically",
         )
     elif observed.unreadable:
         yield Advice(
-            Severity.BAD, f"the database is away: {observed.unreadable}", "`raytx doctor` checks it"
+            Severity.BAD,
+            f"the database is unavailable: {observed.unreadable}",
+            "run `raytx doctor` to check the connection",
         )
 
 
@@ -152,7 +155,7 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
             Severity.BAD,
             "no actor answers",
             "the supervisor or Ray is down, or cannot be reached from here: check the network and "
-            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has ended",
+            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited",
         )
         return
     for actor in silent:
@@ -168,7 +171,7 @@ def refused(observed: Observed) -> Iterator[Advice]:
     for actor in _in_state(observed, "refused"):
         yield Advice(
             Severity.BAD,
-            f"{actor['name']} does not serve: {actor.get('detail') or 'it refused its database'}",
+            f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
             "restore the newest backup of the whole data directory, never a part of it, "
             "then `raytx up`",
         )
@@ -179,8 +182,8 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
         yield Advice(
             Severity.BAD,
             f"the disk of {name} is full: new transactions are refused ({ErrorCode.DISK_FULL})",
-            "make room; open transactions end on reserved space, and new ones are accepted again "
-            "automatically",
+            "free disk space; open transactions finish using reserved space, and new ones are then "
+            "accepted automatically",
         )
     if (
         not observed.without_reserve
@@ -190,7 +193,7 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
         yield Advice(
             Severity.WARN,
             f"the disk of the data directory has only {observed.free_bytes >> 20} MiB left",
-            "make room, or lower retention_ms",
+            "free disk space, or lower retention_ms",
         )
 
 
@@ -204,8 +207,8 @@ def breakers(observed: Observed) -> Iterator[Advice]:
         since_s = max((observed.now_ms - min(report["since_ms"] for report in reports)) // 1_000, 0)
         yield Advice(
             Severity.BAD,
-            f"{service} is down for {since_s} s ({reports[0]['last_error']}): transactions that "
-            f"need it are refused ({ErrorCode.UNAVAILABLE})",
+            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): "
+            f"transactions that need it are refused ({ErrorCode.UNAVAILABLE})",
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
         )
@@ -214,11 +217,11 @@ def breakers(observed: Observed) -> Iterator[Advice]:
 def overdue(observed: Observed) -> Iterator[Advice]:
     count = observed.backlog.overdue
     if count:
+        late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
         yield Advice(
             Severity.BAD,
-            f"{count} transactions are undecided more than {OVERDUE_MS // 1_000} s after their "
-            "deadline",
-            "a shard or the log makes no progress: read logs/shard-*.jsonl and logs/log-*.jsonl",
+            f"{plural(count, 'transaction')} still undecided {late}",
+            "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
         )
 
 
@@ -246,8 +249,8 @@ def refusals(observed: Observed) -> Iterator[Advice]:
         ):
             yield Advice(
                 Severity.WARN,
-                f"{counts[code]} submits were refused with {code} since the shards started, the "
-                f"last one {max(observed.now_ms - at_ms, 0) // 1_000} s ago"
+                f"{plural(counts[code], 'submit')} refused with {code} since the shards started, "
+                f"the last one {max(observed.now_ms - at_ms, 0) // 1_000} s ago"
                 + (f": {redact(message)}" if message else ""),
                 _REFUSAL_REMEDIES[code],
             )
@@ -283,8 +286,8 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
                 Severity.WARN,
                 f"{count} prepared but undecided at {_log_role(actor)} for longer than "
                 "in_doubt_after_ms",
-                "the service asks for the decision automatically; if this persists, a shard makes "
-                "no progress: read logs/shard-*.jsonl",
+                "the service asks for the decision automatically; if this persists, a shard is not "
+                "making progress: read logs/shard-*.jsonl",
             )
 
 
@@ -294,8 +297,8 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
         yield Advice(
             Severity.WARN,
             f"{count} decided but not finished, the oldest for "
-            f"{observed.backlog.oldest_unfinished_ms // 1_000} s: services still hold what they "
-            "prepared",
+            f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
+            "still held",
             "`raytx list --state open` lists them; `raytx show ID` says which service has not "
             "acknowledged",
         )
@@ -314,7 +317,7 @@ def restarting(observed: Observed) -> Iterator[Advice]:
 
 def paused(observed: Observed) -> Iterator[Advice]:
     for what in observed.paused:
-        yield Advice(Severity.WARN, f"paused: {what}", "`raytx resume` ends the pause")
+        yield Advice(Severity.WARN, f"paused: {what}", "run `raytx resume` to lift the pause")
 
 
 def unauthenticated(observed: Observed) -> Iterator[Advice]:
@@ -323,7 +326,7 @@ def unauthenticated(observed: Observed) -> Iterator[Advice]:
             Severity.WARN,
             f"Ray at {observed.unauthenticated} needs no token, and other machines can reach it",
             "start the cluster with RAY_AUTH_MODE=token, or block its ports: "
-            "everybody who reaches them can run any code",
+            "anyone who can reach them can run any code",
         )
 
 
@@ -349,7 +352,7 @@ _REFUSAL_REMEDIES: dict[str, str] = {
     ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
     "top`, or raise open_transactions_max",
     ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
-    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has room",
+    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has space",
 }
 # What to do about a parked step, by its code.
 _REMEDIES: dict[str, str] = {
@@ -362,7 +365,7 @@ _REMEDIES: dict[str, str] = {
     "process's log first",
     ErrorCode.FAILOVER: "a failover or restore may have lost the decision: check the external "
     "systems, then `raytx retry ID` to commit, or `raytx cancel ID` to abort",
-    ErrorCode.SUSPECT: "its shard died while running it, so it is now tried alone: wait",
+    ErrorCode.SUSPECT: "its shard died while running it, so it is now retried in isolation: wait",
     ErrorCode.VIOLATION: "log and ledger contradict each other: stop the deployment, run "
     "`raytx audit`, and find out which database was changed",
 }

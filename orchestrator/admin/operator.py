@@ -264,7 +264,7 @@ class Operator:
         if (saga is None) == (service is None):
             problem = "name either a saga or a service"
         elif kind is ActKind.PAUSE and not reason.strip():
-            problem = "reason: say why it is paused"
+            problem = "reason: a pause needs a reason"
         if problem is not None:
             raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
         self._check_name(kind, saga, service)

@@ -12,7 +12,7 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raytx.orchestrator.admin.number_text import size
+from raytx.orchestrator.admin.number_text import plural, size
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
@@ -40,9 +40,9 @@ def backup(
     data: Data = DATA_DEFAULT,
     as_json: Json = False,
 ) -> None:
-    """Copy the data as it is at one moment into a directory, with the deployment up or down.
+    """Write a consistent copy of a running or stopped deployment to a directory.
 
-    Transactions continue meanwhile. `raytx up --data TO` starts a deployment on the copy.
+    Transactions are not paused. `raytx up --data TO` starts a deployment on the copy.
     The tables of a SqlService are not copied.
 
     Example: raytx backup /backups/orders-monday --data orders
@@ -53,7 +53,7 @@ def backup(
         place = existing(data)
         to = to.expanduser().resolve()
         for path in unfinished_backups(to.parent):
-            print_note(f"{path} is the rest of a backup that was killed: delete it")
+            print_note(f"{path} was left behind by an interrupted backup: delete it")
         left_out = _left_out(place)
         with interrupted_by_sigterm(), output.progress_bar() as progress:
             made = back_up(
@@ -81,7 +81,8 @@ def _text(made: Backup, to: Path) -> Text:
     still_open = f", {made.open:,} of them open" if made.open else ""
     return Text(
         f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
-        f"{made.transactions:,} transactions{still_open}; {size(made.bytes)} in {made.seconds} s"
+        f"{plural(made.transactions, 'transaction')}{still_open}; "
+        f"{size(made.bytes)} in {made.seconds} s"
         + "".join(
             f"\nleft out: {one}; to restore them with their ledger, back up the whole database"
             for one in made.left_out
@@ -137,7 +138,7 @@ def copy(
         Typed.data = place.data
         if app is None and place.record() is None:
             raise DefiniteError(
-                ErrorCode.CONFIG, f"--app: {place.data} names none, and the audit needs it"
+                ErrorCode.CONFIG, f"--app: {place.data} does not name an app; the audit needs one"
             )
         made = copy_deployment(
             place,
@@ -157,4 +158,4 @@ def copy(
 
 def _audited(report: AuditReport) -> str:
     count = sum(one.committed + one.aborted + one.open for one in report.by_saga.values())
-    return f"audit ok, {count:,} transactions, {report.open:,} open"
+    return f"audit ok, {plural(count, 'transaction')}, {report.open:,} open"

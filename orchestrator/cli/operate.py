@@ -49,10 +49,11 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
 Reason = Annotated[
-    str, typer.Option("--reason", metavar="TEXT", help="Why; stored with the operator action.")
+    str, typer.Option("--reason", metavar="TEXT", help="Reason, stored with the action.")
 ]
 Who = Annotated[
-    str | None, typer.Option("--who", metavar="NAME", help="Who does this; by default user@host.")
+    str | None,
+    typer.Option("--who", metavar="NAME", help="Operator's name. Defaults to user@host."),
 ]
 Timeout = Annotated[
     float,
@@ -135,9 +136,7 @@ def resolve(
     reason: Annotated[
         str,
         typer.Option(
-            "--reason",
-            metavar="TEXT",
-            help="What was done by hand; stored with the operator action.",
+            "--reason", metavar="TEXT", help="What you did manually; stored with the action."
         ),
     ],
     data: Data = DATA_DEFAULT,
@@ -214,10 +213,12 @@ def acts(
     ] = None,
     *,
     data: Data = DATA_DEFAULT,
-    limit: Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="At most so many.")] = 100,
+    limit: Annotated[
+        int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number of actions.")
+    ] = 100,
     as_json: Json = False,
 ) -> None:
-    """List operator actions, the newest first; works with the deployment up or down.
+    """List operator actions, newest first. The deployment need not be running.
 
     Example: raytx acts --limit 20
     """
@@ -323,6 +324,6 @@ def _print_results(results: list[ActionResult], *, as_json: bool) -> None:
     plain = [redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in results]
     print_result(
         {"counts": Counter(one.done for one in results), "transactions": plain},
-        table if results else "no transaction matches",
+        table if results else "no matching transactions",
         as_json=as_json,
     )

@@ -65,7 +65,7 @@ AppPath = Annotated[
     typer.Option(
         "--app",
         metavar="MODULE:ATTRIBUTE",
-        help="Where to import the app from; by default the app last deployed here.",
+        help="Import path of the app. Defaults to the app that was last deployed.",
     ),
 ]
 WorkingDir = Annotated[
@@ -79,8 +79,11 @@ WorkingDir = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON on stdout instead of text.")]
+ActorTimeout = Annotated[
+    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
+]
 TransactionId = Annotated[
-    str, typer.Argument(metavar="ID", help="Transaction id, its first digits, or a key.")
+    str, typer.Argument(metavar="ID", help="Transaction id, id prefix or key.")
 ]
 
 
@@ -181,8 +184,8 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
     if working_dir and not on_cluster:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
-            "--working-dir: only a deployment with --address and a postgresql:// URL takes it; "
-            "leave it out, and start the deployment in that folder",
+            "--working-dir: only a deployment with --address and a postgresql:// URL uses it; "
+            "omit it, and start the deployment in that folder",
         )
     return str(working_dir or "")
 

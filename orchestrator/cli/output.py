@@ -28,7 +28,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.admin.health import describe_loss
-from raytx.orchestrator.admin.number_text import number
+from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
@@ -145,13 +145,13 @@ def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
 
 
 def deployment_text(record: DeploymentRecord, data: str) -> Text:
-    orchestrators = f"{record.shards} orchestrator{'s' if record.shards > 1 else ''}"
+    shards = plural(record.shards, "shard")
     supervisor = "supervisor" if record.keeper else "embedded, supervisor"
     joined = "" if record.own_head else " (joined)"
     host = f" on {record.host}" if record.on_cluster else ""
     lines = [
         f"deployment  {data}  ({record.namespace})",
-        f"app         {record.app}: log, {orchestrators}, services {', '.join(record.services)}",
+        f"app         {record.app}: log, {shards}, services {', '.join(record.services)}",
         f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}{host}",
     ]
     if record.dashboard:
@@ -167,10 +167,12 @@ def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
     for actor in actors:
         table.add_row(
             actor["name"],
-            actor["role"],
+            "shard" if actor["role"] == "orchestrator" else actor["role"],
             styled_state(actor["state"]),
             *(_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts")),
-            _detail("waits for the database" if actor.get("waiting_for") else actor.get("detail")),
+            _detail(
+                "waiting for the database" if actor.get("waiting_for") else actor.get("detail")
+            ),
         )
     return table
 
@@ -241,7 +243,7 @@ def audit_text(report: AuditReport) -> RenderableType:
     verdict = (
         Text("audit ok", "bold green")
         if report.ok
-        else Text(f"audit failed: {report.violations} violations", "bold red")
+        else Text(f"audit failed: {plural(report.violations, 'violation')}", "bold red")
     )
     losses = [
         Text(f"{one.what}; {one.do}", "bold red") for one in map(describe_loss, report.losses)

@@ -75,7 +75,7 @@ def show(
 ) -> None:
     """Show the timeline of one transaction, and the traceback if a service's code raised.
 
-    It works with the deployment up or down.
+    The deployment need not be running.
 
     Example: raytx show 01a20528b877ed0000000100000003e2
     """

@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.admin.health import Advice, Severity, advise, is_healthy, observe
-from raytx.orchestrator.admin.number_text import number
+from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
+from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.orchestrator.cli.output import complete_commands, print_result, report_errors
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
@@ -36,14 +36,9 @@ GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
 
 
 def status(
-    *,
-    data: Data = DATA_DEFAULT,
-    timeout: Annotated[
-        float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
-    ] = 5.0,
-    as_json: Json = False,
+    *, data: Data = DATA_DEFAULT, timeout: ActorTimeout = 5.0, as_json: Json = False
 ) -> None:
-    """Show the state of every actor, and problems with what to do; exit 3 if nothing runs.
+    """Show the state of every actor and any problems; exit 3 if nothing is running.
 
     Example: raytx status --data orders
     """
@@ -78,7 +73,9 @@ def status(
             "",
             output.actors_table(actors),
             "",
-            f"{'?' if observed.unreadable else observed.backlog.open} open transactions",
+            "open transactions: unknown"
+            if observed.unreadable
+            else plural(observed.backlog.open, "open transaction"),
             *map(_waiting_text, observed.backlog.waiting),
             advice_text(advice),
         )
@@ -120,24 +117,18 @@ def _waiting_text(waiting: Waiting) -> Text:
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:
     with closing(LogReader(place.read_log())) as log:
-        pauses = log.pauses()
-    return [
-        {
-            "saga": one.saga,
-            "service": one.service,
-            "who": redact(one.who),
-            "reason": redact(one.reason),
-            "at_ms": one.at_ms,
-        }
-        for one in pauses.paused
-    ]
+        return [
+            {"saga": one.saga, "service": one.service, "at_ms": one.at_ms}
+            | {"who": redact(one.who), "reason": redact(one.reason)}
+            for one in log.pauses().paused
+        ]
 
 
 def metrics(
     *,
     data: Data = DATA_DEFAULT,
     prometheus: Annotated[
-        bool, typer.Option("--prometheus", help="Print them in Prometheus's text format.")
+        bool, typer.Option("--prometheus", help="Use Prometheus's text format.")
     ] = False,
     grafana: Annotated[
         bool, typer.Option("--grafana", help="Print the Grafana dashboard (JSON) instead.")
@@ -147,7 +138,7 @@ def metrics(
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Print the metrics of every actor since its start; exit 3 if nothing runs.
+    """Print every actor's metrics since it started; exit 3 if nothing is running.
 
     Example: raytx metrics --grafana > raytx-grafana.json
     """
@@ -171,13 +162,9 @@ def shipped(name: str) -> str:
 
 def tables(metrics_of: dict[str, Any]) -> RenderableType:
     """List the counters and gauges of all actors, followed by their histograms."""
-    values, histograms = Table(box=None, pad_edge=False), Table(box=None, pad_edge=False)
-    for header in ("metric", "actor", "labels", "value"):
-        values.add_column(header, justify="right" if header == "value" else "left")
-    for header in ("metric", "actor", "labels", "count", "p50", "p90", "p99", "max"):
-        histograms.add_column(
-            header, justify="left" if header in ("metric", "actor", "labels") else "right"
-        )
+    keys, shares = ("metric", "actor", "labels"), ("p50", "p90", "p99", "max")
+    values = output.make_table(*keys, "value", numbers=["value"])
+    histograms = output.make_table(*keys, "count", *shares, numbers=["count", *shares])
     for name, metric in METRICS.items():
         for actor, found in metrics_of.items():
             for series in ((found or {}).get("metrics") or {}).get(name, []):
@@ -185,7 +172,7 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
                 if "value" in series:
                     values.add_row(name, actor, labels, number(series["value"]))
                 elif series["count"]:
-                    quantiles = (number(series[share]) for share in ("p50", "p90", "p99", "max"))
+                    quantiles = (number(series[share]) for share in shares)
                     histograms.add_row(name, actor, labels, f"{series['count']:,}", *quantiles)
     silent = [actor for actor, found in metrics_of.items() if not found]
     lines = [Text(f"no answer from {', '.join(silent)}")] if silent else []

@@ -20,7 +20,7 @@ from rich.text import Text
 from raytx.orchestrator.admin.health import breakers_of, describe_pause
 from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
+from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.orchestrator.cli.output import report_errors, styled_state
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
@@ -98,17 +98,15 @@ def top(
     *,
     data: Data = DATA_DEFAULT,
     every: Annotated[
-        float, typer.Option(min=0.1, max=3_600, help="Seconds between two updates.")
+        float, typer.Option(min=0.1, max=3_600, help="Seconds between updates.")
     ] = 2.0,
     once: Annotated[bool, typer.Option("--once", help="Print one update, then exit.")] = False,
-    timeout: Annotated[
-        float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
-    ] = 5.0,
+    timeout: ActorTimeout = 5.0,
     as_json: Json = False,
 ) -> None:
-    """Show rates, latencies and states, live until Ctrl-C; exit 3 if nothing runs.
+    """Show live rates, latencies and states until Ctrl-C; exit 3 if nothing is running.
 
-    Prints one update where the output is no terminal.
+    Prints a single update if the output is not a terminal.
 
     Example: raytx top --every 5
     """

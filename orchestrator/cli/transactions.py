@@ -66,12 +66,12 @@ def list_transactions(
     filters: Filters,
     after: Annotated[
         str | None,
-        typer.Option(metavar="ID", help="Continue after this transaction: the next page."),
+        typer.Option(metavar="ID", help="Show the next page, starting after this transaction."),
     ] = None,
-    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Transactions on a page.")] = 50,
+    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Transactions per page.")] = 50,
     as_json: Json = False,
 ) -> None:
-    """List transactions, the newest first; works with the deployment up or down.
+    """List transactions, newest first. The deployment need not be running.
 
     Example: raytx list --state aborted --service payment --since 15m
     """
@@ -87,7 +87,7 @@ def list_transactions(
         plain = [_summary_json(one) for one in found]
         table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
         print_result(
-            {"transactions": plain}, table if found else "no transaction matches", as_json=as_json
+            {"transactions": plain}, table if found else "no matching transactions", as_json=as_json
         )
 
 
@@ -143,11 +143,11 @@ def watch(
     filters: Filters,
     limit_s: Annotated[
         float | None,
-        typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop after so many seconds."),
+        typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop after this many seconds."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Print what happens to transactions, live; works with the deployment up or down.
+    """Follow transactions live. The deployment need not be running.
 
     With an ID, the command ends with the transaction: exit 0 if it committed, 1 if it aborted, 3 if
     it is still undecided. Without one, it follows every transaction that matches the filters, until
@@ -212,7 +212,7 @@ def audit(
 ) -> None:
     """Check every transaction against the log and all services; exit 1 if anything is wrong.
 
-    Works with the deployment up or down.
+    The deployment need not be running.
 
     Example: raytx audit --data orders --json
     """

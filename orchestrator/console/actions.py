@@ -109,7 +109,7 @@ class ActionPages:
                 action,
                 status=400,
                 reason=reason,
-                problem=f"Write a reason of 1 to {REASON_LENGTH_MAX} printable characters.",
+                problem=f"Enter a reason of 1 to {REASON_LENGTH_MAX} printable characters.",
             )
         result = self._run(action, request.state.user or NAME_DEFAULT, reason)
         with self._lock:
@@ -126,7 +126,7 @@ class ActionPages:
             found = self._results.get(int(text)) if is_number else None
         if found is None:
             raise RequestRefused(
-                404, "This result is not kept any more.", "The page Actions lists every action."
+                404, "This result has expired.", "The Actions page lists every action."
             )
         return self._site.render(request, "result.html", 409 if found.error else 200, result=found)
 
@@ -209,7 +209,7 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
     transactions = tuple(dict.fromkeys(ids))
     most = 1 if name == "resolve" else TRANSACTIONS_MAX
     if not transactions:
-        raise _invalid(f"{name}: no transaction was selected, or none that it can work on")
+        raise _invalid(f"{name}: no transaction was selected, or none in a suitable state")
     if len(transactions) > most:
         raise _invalid(f"{name}: at most {most} at a time")
     if not all(map(is_id, transactions)):

@@ -250,13 +250,13 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     after, parked = values.get("after", ""), values.get("parked", "")
     limit = values.get("limit", "") or str(LIMIT_DEFAULT)
     if after and not is_id(after):
-        raise _invalid("after: write the id of a transaction, 32 hexadecimal digits")
+        raise _invalid("after: enter the id of a transaction, 32 hexadecimal digits")
     if parked not in ("", "yes", "no"):
-        raise _invalid("parked: write yes or no")
+        raise _invalid("parked: enter yes or no")
     if not (
         limit.isdecimal() and len(limit) <= len(str(LIMIT_MAX)) and 1 <= int(limit) <= LIMIT_MAX
     ):
-        raise _invalid(f"limit: write a number from 1 to {LIMIT_MAX}")
+        raise _invalid(f"limit: enter a number from 1 to {LIMIT_MAX}")
     texts["state"] = texts["state"].lower()
     return Filters(**texts, parked=parked, after=after, limit=int(limit))
 

@@ -91,7 +91,7 @@ class AccessToken:
         if len(self.text) < _TOKEN_BYTES:
             raise DefiniteError(
                 ErrorCode.DATA_DIR,
-                f"{path}: there is no token in it: make one with `raytx console --new-token`",
+                f"{path}: the file has no token: create one with `raytx console --new-token`",
             )
 
     def matches(self, text: str) -> bool:
@@ -232,7 +232,7 @@ def checked_name(text: str) -> str:
     name = text.strip()
     if not name or len(name) > NAME_LENGTH_MAX or not name.isprintable():
         raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"name: write 1 to {NAME_LENGTH_MAX} printable characters"
+            ErrorCode.INVALID_INPUT, f"name: enter 1 to {NAME_LENGTH_MAX} printable characters"
         )
     return name
 
@@ -241,12 +241,12 @@ async def _checked_form(request: Request, host: str) -> QueryParams:
     origin = request.headers.get("origin")
     if origin is not None and urlsplit(origin).netloc != host:
         raise RequestRefused(
-            403, "This form was sent by another site.", "Open the console itself and repeat it."
+            403, "This form was sent by another site.", "Open the console itself and try again."
         )
     media_type = request.headers.get("content-type", "").partition(";")[0].strip()
     if media_type != "application/x-www-form-urlencoded":
         raise RequestRefused(
-            415, "This is not a form of the console.", "Use the buttons of its pages."
+            415, "This is not one of the console's forms.", "Use the buttons of its pages."
         )
     form = _parsed(await _body(request))
     given = form.get("form_token", "")
@@ -254,7 +254,7 @@ async def _checked_form(request: Request, host: str) -> QueryParams:
         raise RequestRefused(
             403,
             "This form has expired, or is not from this console.",
-            "Nothing was done. Go back, reload the page, and repeat it.",
+            "Nothing was done. Go back, reload the page, and try again.",
         )
     return form
 
@@ -284,7 +284,7 @@ def _parsed(body: bytes) -> QueryParams:
         )
     except ValueError:
         raise RequestRefused(
-            400, "This form cannot be read.", "Go back, reload the page, and repeat it."
+            400, "This form cannot be read.", "Go back, reload the page, and try again."
         ) from None
 
 

@@ -73,7 +73,7 @@ def _raytx_error(site: Site, request: Request, error: RaytxError) -> Response:
 
 
 def _http_error(site: Site, request: Request, error: HTTPException) -> Response:
-    problems = {404: "There is no such page.", 405: "This address does not support that."}
+    problems = {404: "There is no such page.", 405: "This address does not support that method."}
     response = _problem(
         site,
         request,

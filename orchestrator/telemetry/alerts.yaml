@@ -14,14 +14,14 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.actor }} does not serve ({{ $labels.deployment }})"
-          description: "Its recovery takes long, or its database is refused. `raytx status` says why."
+          summary: "{{ $labels.actor }} is not serving ({{ $labels.deployment }})"
+          description: "Its recovery is slow, or its database was refused. `raytx status` says why."
       - alert: RaytxDatabaseAway
         expr: max by (deployment) (ray_raytx_database_away) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "PostgreSQL is away or full ({{ $labels.deployment }})"
+          summary: "PostgreSQL is unavailable or full ({{ $labels.deployment }})"
           description: "Nothing is decided, and new transactions are refused. `raytx status` has the server's error."
       - alert: RaytxCommitsLost
         expr: max by (deployment) (ray_raytx_database_losses) > 0
@@ -44,14 +44,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.actor }} was restarted {{ $value }} times in 15 minutes ({{ $labels.deployment }})"
-          description: "Look at its log: `crashed`, `fatal` and `stuck` say what ended it."
+          description: "Look for the events `crashed`, `fatal` and `stuck` in its log."
       - alert: RaytxInDoubt
         expr: sum by (deployment, service) (max by (deployment, actor, service) (ray_raytx_in_doubt)) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} prepared rows of {{ $labels.service }} are in doubt ({{ $labels.deployment }})"
-          description: "What they reserve stays reserved until their shard answers. Check that every shard serves."
+          description: "Their reservations stay in place until their shard answers. Check that every shard is serving."
       - alert: RaytxFailing
         expr: >-
           sum by (deployment) (rate(ray_raytx_transactions_total{code=~"E_TIMEOUT|E_SERVICE_UNAVAILABLE|E_UNAVAILABLE|E_DISK_FULL|E_BUILDER_FAILED"}[5m]))
@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "New transactions are refused with {{ $labels.code }} ({{ $labels.deployment }})"
-          description: "More arrive than can be finished, a service is down, or a disk is full."
+          description: "Transactions arrive faster than they finish, a service is down, or a disk is full."
       - alert: RaytxServiceTimeouts
         expr: sum by (deployment, service) (rate(ray_raytx_timeouts_total[5m])) > 1
         for: 5m
@@ -108,5 +108,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.actor }} is refused as stale again and again ({{ $labels.deployment }})"
+          summary: "{{ $labels.actor }} is repeatedly rejected as stale ({{ $labels.deployment }})"
           description: "Two incarnations should overlap for a moment only. The event `fenced_by_foreign_epoch` means a lost or foreign transaction log."

@@ -194,5 +194,5 @@ def _log_stuck(what: str, stuck_ms: int, stack: str) -> None:
         level="CRITICAL",
         status=what,
         traceback=stack,
-        message=f"the {what} made no progress for {stuck_ms} ms: the process ends and is restarted",
+        message=f"the {what} made no progress for {stuck_ms} ms, so the process exits and restarts",
     )

@@ -113,7 +113,7 @@ def live_through(outage, seconds, place, orders):
         status = raytx("status", place)
         print("status:", *(one["what"] for one in status["advice"]), sep="\n  ")
         assert not status["healthy"]
-        assert "the database is away or full" in status["advice"][0]["what"]
+        assert "the database is unavailable or full" in status["advice"][0]["what"]
         assert {name: targets.actor(name) for name in processes} == processes, "one has restarted"
     print(
         "a new order committed after", until(lambda: orders.attempt(WAIT_S_MAX) == "COMMITTED"), "s"

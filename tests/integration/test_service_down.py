@@ -64,7 +64,7 @@ def test_a_service_that_is_stopped_and_goes_on(shop_of: Callable[..., Shop]) -> 
         observed = observe(directory, directory.record(), shop.deployment.statuses(0.5))
         assert [one.what[:20] for one in advise(observed) if one.severity is Severity.BAD] == [
             "service-payment does",
-            "payment is down for ",
+            "payment has been down for ",
         ]
         # It repeats an accepted request
         waiting.append(shop.client.submit("place_order", first, key="mine"))

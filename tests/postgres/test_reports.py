@@ -58,7 +58,7 @@ def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_install
             log.turn()
             primary.stop()
             assert problems(examine_database(url)) == {"database": "bad"}
-            assert "the database is away" in overview(stores.place)
+            assert "the database is unavailable" in overview(stores.place)
             standby.promote()
             with pytest.raises(SupersededError):
                 log.tables.confirm()

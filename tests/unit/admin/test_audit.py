@@ -235,7 +235,7 @@ def test_a_correct_history_has_no_violation(history: History) -> None:
     assert (report.committed, report.aborted, report.open, report.parked) == (1, 1, 3, 1)
     assert report.by_saga["give"].committed == 1
     assert report.parked_transactions == [id_of(5)]
-    assert report.left_out == ["3 open transactions: what they hold, and how they will end"]
+    assert report.left_out == ["the holds and outcomes of 3 open transactions"]
 
 
 def test_the_report_as_json_carries_totals_and_counts(history: History) -> None:
@@ -415,7 +415,7 @@ def test_an_unknown_version_is_reported_and_its_rows_are_still_judged(history: H
     history.rows(9, hold="COMMITTED")
     report = history.audit()
     assert report.ok
-    assert "missing rows of 1 transactions: the app has no saga 'buy' version 2" in report.left_out
+    assert "missing rows of 1 transaction: the app has no saga 'buy' version 2" in report.left_out
     history.begin(10, "committed", version=2)
     history.rows(10, hold="ROLLED_BACK")
     assert found(history.audit()) == {"atomicity": 1}
@@ -474,7 +474,7 @@ def test_a_log_ahead_of_the_ledgers_is_no_violation(
     history.rows(9, **states)
     report = history.audit()
     assert report.ok
-    assert "1 transactions that changed while the databases were being opened" in report.left_out
+    assert "1 transaction that changed while the audit was starting" in report.left_out
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ def test_an_open_transaction_is_left_out_not_a_violation(shop: Shop) -> None:
     assert shop.submit("k-9", "place_order", order(9), until="shipping") is None
     report = audit(shop.path, app)
     assert (report.ok, report.open) == (True, 1)
-    assert report.left_out == ["1 open transactions: what they hold, and how they will end"]
+    assert report.left_out == ["the holds and outcomes of 1 open transaction"]
 
 
 @pytest.mark.parametrize(

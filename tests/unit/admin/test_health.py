@@ -94,7 +94,7 @@ def test_without_problems_there_is_no_advice() -> None:
             "restarted 5 times",
             "stuck, crashed, fatal",
         ),
-        ({"without_reserve": ["services/payment.sqlite"]}, "bad", "E_DISK_FULL", "make room"),
+        ({"without_reserve": ["services/payment.sqlite"]}, "bad", "E_DISK_FULL", "free disk space"),
         (
             {"actors": [actor("shard-0", overloaded={"order": "too many wait for payment"})]},
             "warn",
@@ -104,14 +104,14 @@ def test_without_problems_there_is_no_advice() -> None:
         (
             {"actors": [actor("shard-0", refusals={"E_OVERLOADED": [7, NOW_MS - 3_000, "full"]})]},
             "warn",
-            "7 submits were refused with E_OVERLOADED since the shards started, the last one 3 s",
+            "7 submits refused with E_OVERLOADED since the shards started, the last one 3 s",
             "same key",
         ),
-        ({"free_bytes": 500 << 20}, "warn", "only 500 MiB left", "make room"),
+        ({"free_bytes": 500 << 20}, "warn", "only 500 MiB left", "free disk space"),
         (
             {"actors": [shard(payment="open", inventory="closed")]},
             "bad",
-            "payment is down for 12 s (no answer)",
+            "payment has been down for 12 s (no answer)",
             "logs/payment-*",
         ),
         ({"actors": [shard(payment="half_open")]}, "bad", "E_UNAVAILABLE", "closes automatically"),
@@ -136,7 +136,7 @@ def test_without_problems_there_is_no_advice() -> None:
         (
             {"backlog": Backlog(overdue=7)},
             "bad",
-            "7 transactions are undecided more than 10 s after",
+            "7 transactions still undecided more than 10 s after",
             "logs/shard-*.jsonl",
         ),
         (
@@ -157,11 +157,16 @@ def test_without_problems_there_is_no_advice() -> None:
         ),
         ({"unauthenticated": "192.0.2.7:6379"}, "warn", "192.0.2.7:6379", "RAY_AUTH_MODE=token"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
-        ({"unreadable": "no server"}, "bad", "the database is away: no server", "raytx doctor"),
+        (
+            {"unreadable": "no server"},
+            "bad",
+            "the database is unavailable: no server",
+            "raytx doctor",
+        ),
         (
             {"actors": [actor("log", waiting_for="room")], "unreadable": "no server"},
             "bad",
-            "away or full: log waiting for room",
+            "unavailable or full: log waiting for room",
             "promote its standby",
         ),
         ({"losses": [Loss(9, 1, 5, 3, is_counted=True)]}, "bad", "lost 3 decisions", "keys again"),

@@ -109,7 +109,7 @@ def test_open_transactions_are_given_the_benefit_of_the_doubt(tmp_path):
     report = check(history, shop.path, app)
     assert report.findings == {}
     assert (report.counts["open"], report.counts["unknown_open"]) == (1, 1)
-    assert report.left_out == ["audit: 1 open transactions: what they hold, and how they will end"]
+    assert report.left_out == ["audit: the holds and outcomes of 1 open transaction"]
 
 
 def test_what_went_on_while_the_stores_were_opened_is_not_judged_by_its_state(run):

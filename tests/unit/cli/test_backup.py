@@ -79,5 +79,5 @@ def test_an_interrupted_backup_has_not_its_name(
     again = run(to, "--data", data)
     assert again.exit_code == 0
     assert again.stderr == "".join(
-        f"raytx: {path} is the rest of a backup that was killed: delete it\n" for path in found
+        f"raytx: {path} was left behind by an interrupted backup: delete it\n" for path in found
     )

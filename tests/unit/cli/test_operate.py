@@ -228,7 +228,7 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
         (lambda operator: operator.pause(saga="zoo", who="ann", reason="why"), "saga: no 'zoo'"),
         (
             lambda operator: operator.pause(service="payment", who="ann", reason=""),
-            "reason: say why",
+            "reason: a pause needs",
         ),
         (
             lambda operator: operator.cancel(

@@ -344,8 +344,8 @@ def test_a_failed_handler_has_its_traceback(tmp_path):
         (f"/acts/new?act=resolve&id={transaction_id(2)}", 400, "step"),
         ("/acts/new?act=retry&matching=yes&state=x", 400, "state"),
         (f"/acts/new?act=pause&saga={'x' * 200}", 400, "saga: "),
-        ("/acts/results/1", 404, "not kept"),
-        ("/acts/results/x", 404, "not kept"),
+        ("/acts/results/1", 404, "has expired"),
+        ("/acts/results/x", 404, "has expired"),
     ],
 )
 def test_errors_have_a_page_with_the_reason(site, path, status, expected):
@@ -452,7 +452,7 @@ def test_without_a_reason_nothing_is_done(site, reason):
     site.link.attach()
     _, answer = send(site, f"/acts/new?act=cancel&id={transaction_id(3)}", reason)
     assert answer.status_code == 400
-    assert "Write a reason" in answer.text
+    assert "Enter a reason" in answer.text
     assert site.link.requested == []
 
 
