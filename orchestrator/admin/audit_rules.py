@@ -6,8 +6,9 @@ the ledgers. A row is valid if it fits any state that the transaction had in bet
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -95,15 +96,8 @@ _PATHS: Final[Mapping[State, tuple[State, ...]]] = {
     State.ABORTED: (State.PREPARING, State.ABORTING, State.ABORTED),
 }
 _ENDED: Final = frozenset({State.COMMITTED, State.ABORTED})
-# The last state before every service had acknowledged.
-_UNFINISHED: Final[Mapping[State, State]] = {
-    state: State.COMMITTING
-    if State.COMMITTING in path
-    else State.ABORTING
-    if State.ABORTING in path
-    else State.PREPARING
-    for state, path in _PATHS.items()
-}
+# The state of an ended transaction before every service had acknowledged.
+_UNFINISHED: Final = {State.COMMITTED: State.COMMITTING, State.ABORTED: State.ABORTING}
 # ASKED means that an external call may have reserved something.
 _HELD_ROWS: Final = frozenset({"PREPARED", "ASKED"})
 _DECIDED_ROWS: Final = frozenset({"COMMITTED", "ROLLED_BACK", "DONE"})
@@ -144,25 +138,21 @@ def judge(
     extra = list(_check_definition(transaction, plan, rows)) if rows else []
     if state is State.COMMITTED and plan is not None and observed == plan.committed and not extra:
         return _CLEAN
-    suspects = [
-        step
-        for step in _steps(plan, by_step)
-        if not _fits(step, state, plan, observed, purged=purged)
-    ]
+    fits = partial(_fits, plan=plan, observed=observed, purged=purged)
+    steps = {**plan.steps, **by_step} if plan else by_step
+    suspects = [step for step in steps if not fits(step, state)]
     if not suspects:
         return Verdict(extra)
     between = states_between(earlier(), state)
+    lagging = (*between, _UNFINISHED.get(state, state))
     wrong = [
         step
         for step in suspects
-        if not any(_fits(step, one, plan, observed, purged=purged) for one in between)
-        and not (
-            step in resolved and _fits(step, _UNFINISHED[state], plan, observed, purged=purged)
-        )
+        if not any(fits(step, one) for one in (lagging if step in resolved else between))
     ]
     moved = len(wrong) < len([step for step in suspects if step not in resolved])
     return Verdict(
-        [*extra, *(_wrong(transaction, state, step, by_step.get(step), plan) for step in wrong)],
+        [*extra, *(_mismatch(transaction, state, step, by_step.get(step), plan) for step in wrong)],
         moved,
     )
 
@@ -174,18 +164,13 @@ def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> l
     a transaction for which a service still holds something.
     """
     violations = []
+    missing = "but the log has no such transaction"
     for service, row in rows:
         if row.state in _HELD_ROWS:
-            text = (
-                f"{service} holds {row.operation!r} for step {row.step!r}, "
-                "but the log has no such transaction"
-            )
+            text = f"{service} holds {row.operation!r} for step {row.step!r}, {missing}"
             violations.append(Violation(Check.ORPHAN_HOLD, transaction, text))
         elif not purged:
-            text = (
-                f"{service} has step {row.step!r} as {row.state}, "
-                "but the log has no such transaction"
-            )
+            text = f"{service} has step {row.step!r} as {row.state}, {missing}"
             violations.append(Violation(Check.UNKNOWN_TRANSACTION, transaction, text))
     return violations
 
@@ -194,12 +179,6 @@ def states_between(earlier: State | None, now: State) -> tuple[State, ...]:
     """Return the states from `earlier` (None: not begun) to `now`, both included."""
     path = _PATHS[now]
     return path[path.index(earlier) :] if earlier in path else path if earlier is None else (now,)
-
-
-def _steps(plan: Plan | None, by_step: Mapping[str, Found]) -> Iterable[str]:
-    if plan is None:
-        return by_step
-    return [*plan.steps, *(step for step in by_step if step not in plan.steps)]
 
 
 def _fits(
@@ -214,12 +193,11 @@ def _fits(
     return row_state in (_PERFORMED_STEP if performs else _PREPARED_STEP)[state]
 
 
-def _wrong(
+def _mismatch(
     transaction: str, state: State, step: str, found: Found | None, plan: Plan | None
 ) -> Violation:
-    service, row_state = (
-        (found.service, found.row.state) if found is not None else (_service_of(plan, step), ABSENT)
-    )
+    service = found.service if found else plan.steps[step][0] if plan else "?"
+    row_state = found.row.state if found else ABSENT
     text = (
         f"step {step!r} at {service} {f'is {row_state}' if row_state else 'has no row'}, "
         f"but the transaction is {state.name}"
@@ -231,10 +209,6 @@ def _wrong(
             Check.DURABILITY, transaction, f"{text}: it acted on a decision that is not stored"
         )
     return Violation(Check.ATOMICITY, transaction, text)
-
-
-def _service_of(plan: Plan | None, step: str) -> str:
-    return plan.steps[step][0] if plan is not None else "?"
 
 
 def _check_definition(

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -77,13 +78,12 @@ def observe(
         losses = place.losses()
     except IndefiniteError as error:
         return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
-    disk = os.statvfs(place.path)
     return Observed(
         actors=actors,
         backlog=backlog,
         now_ms=now_ms,
         without_reserve=place.without_reserve(record.services),
-        free_bytes=disk.f_bavail * disk.f_frsize,
+        free_bytes=shutil.disk_usage(place.path).free,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
         losses=losses,

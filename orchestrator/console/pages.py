@@ -373,31 +373,18 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
 
 
 def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:
-    if connection.state is ConnectionState.DOWN:
-        yield Alert(
-            "down",
-            "bad",
-            "The deployment is down. These pages are read-only.",
-            f"start it: `raytx up --data {data}`",
-            since_ms=connection.since_ms,
-            exact=False,
-        )
-    elif connection.state is ConnectionState.LOST:
-        yield Alert(
-            "lost",
-            "bad",
-            f"The deployment cannot be reached: {connection.reason}",
-            f"check it with `raytx status --data {data}`; the console keeps trying to connect",
-            since_ms=connection.since_ms,
-        )
-    elif connection.state is ConnectionState.STARTING:
-        yield Alert(
-            "starting",
-            "info",
-            f"Not connected yet: {connection.reason}",
-            "wait a few seconds",
-            since_ms=connection.since_ms,
-        )
+    state, since_ms, reason = connection
+    if state is ConnectionState.DOWN:
+        problem = "The deployment is down. These pages are read-only."
+        remedy = f"start it: `raytx up --data {data}`"
+        yield Alert(state, "bad", problem, remedy, since_ms=since_ms, exact=False)
+    elif state is ConnectionState.LOST:
+        problem = f"The deployment cannot be reached: {reason}"
+        remedy = f"check it with `raytx status --data {data}`; the console keeps trying to connect"
+        yield Alert(state, "bad", problem, remedy, since_ms=since_ms)
+    elif state is ConnectionState.STARTING:
+        problem = f"Not connected yet: {reason}"
+        yield Alert(state, "info", problem, "wait a few seconds", since_ms=since_ms)
 
 
 def _began_ms(rule: str, what: str, observed: Observed) -> int:

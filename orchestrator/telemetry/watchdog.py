@@ -16,6 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -135,15 +136,13 @@ class LoopProbe:
         self._answered = sent
 
 
+@dataclass(slots=True)
 class _Watched:
-    __slots__ = ("checks", "progress", "seen", "thread", "what")
-
-    def __init__(
-        self, what: str, progress: Callable[[], object], thread: Callable[[], int]
-    ) -> None:
-        self.what, self.progress, self.thread = what, progress, thread
-        self.seen: object = None
-        self.checks = 0
+    what: str
+    progress: Callable[[], object]
+    thread: Callable[[], int]
+    seen: object = None
+    checks: int = 0
 
     def check(self, *, counts: bool) -> int:
         """Return the number of consecutive checks without progress; late ones are not counted."""
