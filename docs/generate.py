@@ -26,7 +26,7 @@ from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
 from raytx.orchestrator.shard.log_load import WAITING_MAX
-from raytx.orchestrator.telemetry.event_names import EVENTS
+from raytx.orchestrator.telemetry.event_log import EVENTS
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.testing.simulation.failure_catalogue import ROWS, Made
 

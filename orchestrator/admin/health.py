@@ -127,8 +127,8 @@ def database_away(observed: Observed) -> Iterator[Advice]:
     if waiting:
         yield Advice(
             Severity.BAD,
-            f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} waiting for "
-            f"{waiting[0]['waiting_for']}",
+            f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} "
+            f"waiting for {waiting[0]['waiting_for']}",
             "start the server, promote its standby or free disk space (`raytx doctor`). "
             "Leave the deployment running: transactions continue automatically",
         )

@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from benchmarks.__main__ import cli as benchmarks
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.core.settings import FaultSettings, Settings
-from raytx.orchestrator.telemetry.event_names import EVENTS
+from raytx.orchestrator.telemetry.event_log import EVENTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,7 +28,6 @@ SOURCE = "".join(
     path.read_text()
     for package in ("orchestrator", "actors", "loadgen")
     for path in sorted((ROOT / package).rglob("*.py"))
-    if path.name != "events.py"
 )
 FENCED = re.compile(r"^```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SPAN = re.compile(r"`([^`\n]+(?:\n[^`\n]+)?)`")
@@ -112,10 +111,9 @@ def test_a_wrong_command_or_option_is_found() -> None:
 def test_every_event_is_in_the_registry_and_no_other() -> None:
     named = {name for events in EVENTS.values() for name in events}
     logged = set(re.findall(r'log_event\(\s*"([a-z_]+)"', SOURCE))
-    assert logged - named == set(), (
-        "events that orchestrator/telemetry/event_names.py does not name"
-    )
-    assert [name for name in named if f'"{name}"' not in SOURCE] == [], "events that nobody logs"
+    assert logged - named == set(), "events that orchestrator/telemetry/event_log.py does not name"
+    # The registry itself names each event once
+    assert [name for name in named if SOURCE.count(f'"{name}"') < 2] == [], "events nobody logs"
 
 
 @pytest.mark.parametrize("model", [Settings, FaultSettings])
