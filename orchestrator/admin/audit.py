@@ -1,37 +1,33 @@
 """The audit: checks every transaction against the log and all ledgers.
 
-It trusts nothing but these files. It reads the log and every ledger in the order of transaction
-ids, judges one transaction at a time, and runs each service's own conservation checks. It works
-with the deployment up or down; while it is up, the report says what could not be checked.
+It reads the log and the ledgers in id order, judges one transaction at a time, and runs each
+service's conservation checks. It trusts nothing but the databases. It works whether or not the
+deployment is running; if it is, the report lists anything that could not be checked.
 """
 
 from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
 from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, judge, judge_unknown
+from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.records import Resolved, State, StoredTransaction
+from raytx.orchestrator.core.records import Resolved, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.runtime.participant import LedgerReader, StepState
-    from raytx.orchestrator.transaction_log.reader import TransactionSummary
 
 # Called with the stage, the transactions judged so far, and their total.
 Progress = Callable[[str, int, int], None]
@@ -46,39 +42,14 @@ _OPEN: Final = frozenset({State.PREPARING, State.COMMITTING, State.ABORTING})
 _DECIDED: Final = frozenset(State) - {State.PREPARING}
 
 
-class ReadableLog(Protocol):
-    """The part of `LogReader`, a snapshot of the transaction log, that the audit needs."""
-
-    @property
-    def watermark_ms(self) -> int:
-        """Ended transactions that began before this time may have been purged; Unix ms."""
-
-    def counts(self) -> dict[str, int]:
-        """Count the transactions in each state."""
-
-    def iterate(self) -> Iterator[TransactionSummary]:
-        """Yield all transactions in the order of their ids."""
-
-    def stored(self, transaction: str) -> StoredTransaction | None:
-        """Return one transaction."""
-
-    def resolved(self) -> dict[str, list[Resolved]]:
-        """Return, by transaction, the resolved steps whose ledgers do not agree yet."""
-
-    def verify(self) -> list[str]:
-        """Return what is wrong with the records and their index."""
-
-
 class SagaCounts(msgspec.Struct):
-    """How many transactions of one saga there are."""
-
     committed: int = 0
     aborted: int = 0
     open: int = 0
 
 
 class AssertedStep(msgspec.Struct, frozen=True):
-    """A step that an operator has resolved; reported, but no violation."""
+    """A step that an operator has resolved. It is reported, but is not a violation."""
 
     transaction: str
     step: str
@@ -89,28 +60,20 @@ class AssertedStep(msgspec.Struct, frozen=True):
 
 
 class AuditReport(msgspec.Struct):
-    """What an audit found.
+    """The result of an audit. Open and parked transactions are not violations.
 
     Attributes:
-        ok: whether there is no violation. Open and parked transactions are no violations.
-        violations: how many there are.
-        by_check: violations of each check, also where there are none.
-        first_violation: the first one found: transactions are judged by age, then the services,
-            then the log.
-        worst_violation: the first one of the most serious check.
-        examples: up to ten of each check.
-        committed: transactions of the app's first saga.
-        aborted: transactions of the app's first saga.
-        open: transactions of any saga that have not ended.
-        parked: open transactions that need an operator.
-        parked_transactions: ids of these, up to a hundred.
-        asserted: steps that an operator has resolved and whose ledger does not agree yet; they do
-            not count as violations.
-        asserted_steps: up to a hundred of these, with who resolved them and why.
-        by_saga: counts by saga; keys that were cancelled before they were submitted count under "".
-        totals: the sums that the services report, by name.
-        left_out: what could not be checked, and why.
-        losses: what failovers and restores have lost; no violations, since the rest is consistent.
+        first_violation: transactions are checked oldest first, then the services, then the log.
+        worst_violation: the first violation of the most serious check.
+        examples: up to ten violations of each check.
+        committed: counts the app's first saga only, as does `aborted`.
+        parked_transactions: up to a hundred ids.
+        asserted: steps resolved by an operator whose ledger does not agree yet.
+        asserted_steps: up to a hundred of them.
+        by_saga: keys that were cancelled before they were submitted count under "".
+        totals: the sums that the services report.
+        left_out: checks that were skipped, with the reason.
+        losses: commits lost in failovers and restores; the remaining data is consistent.
     """
 
     ok: bool = True
@@ -134,7 +97,6 @@ class AuditReport(msgspec.Struct):
     losses: list[Loss] = msgspec.field(default_factory=list)
 
     def add(self, violation: Violation) -> None:
-        """Count a violation, and keep it as an example if there are few of its check."""
         self.ok = False
         self.violations += 1
         self.by_check[violation.check] += 1
@@ -147,22 +109,16 @@ class AuditReport(msgspec.Struct):
             self.worst_violation = violation
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for `--json`; the services' totals are also at the top level."""
+        """Return plain data for `--json`; the services' totals also appear at the top level."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
         return {**self.totals, **plain, "losses": [one._asdict() for one in self.losses]}
 
 
 def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditReport:
-    """Check every transaction of a data directory, with the deployment up or down.
-
-    Args:
-        data_dir: the deployment's data directory.
-        app: the deployed app; its sagas define which ledger rows a transaction must have.
-        progress: called from time to time with stage, transactions judged, and their total.
+    """Check every transaction of a deployment, running or not.
 
     Raises:
-        DefiniteError: E_DATA_DIR where there is none; E_STORE_REFUSED where a database cannot be
-            read.
+        DefiniteError: E_DATA_DIR if there is no data; E_STORE_REFUSED if a database is unreadable.
     """
     place = place_at(data_dir)
     if not place.exists():
@@ -198,21 +154,13 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
 
 def audit_snapshots(
     app: App,
-    earlier: ReadableLog,
+    earlier: LogReader,
     ledgers: Mapping[str, LedgerReader],
-    later: ReadableLog,
+    later: LogReader,
     progress: Progress | None = None,
 ) -> AuditReport:
-    """Check snapshots that were taken in the order of the arguments.
-
-    Args:
-        app: its sagas define which ledger rows a transaction must have.
-        earlier: the log before any ledger was opened.
-        ledgers: by service.
-        later: the log after the last ledger was opened.
-        progress: called from time to time with stage, transactions judged, and their total.
-    """
-    progress = progress or _ignore
+    """Check snapshots that were opened in this order: `earlier`, `ledgers`, `later`."""
+    progress = progress or (lambda *_: None)
     run = _Audit(app, earlier, ledgers, later)
     run.check_transactions(progress)
     for name, reader in ledgers.items():
@@ -225,7 +173,7 @@ def audit_snapshots(
 
 
 class _Ledger:
-    """One ledger's rows, read in the same order as the log."""
+    """A cursor over one ledger's rows, in id order."""
 
     __slots__ = ("_report", "_rows", "head", "service")
 
@@ -236,7 +184,7 @@ class _Ledger:
         self.head: StepState | None = next(self._rows, None)
 
     def take(self, transaction: str) -> Iterator[Found]:
-        """Yield the rows of a transaction, whose id must be the lowest of all remaining ones."""
+        """Yield the rows of a transaction, which must have the lowest remaining id."""
         while self.head is not None and self.head.transaction == transaction:
             yield Found(self.service, self.head)
             self._advance(transaction)
@@ -253,14 +201,10 @@ class _Ledger:
 
 
 class _Audit:
-    """One pass over log and ledgers; its memory grows by 8 bytes for each transaction."""
+    """One pass over the log and the ledgers; it needs 8 bytes of memory per transaction."""
 
     def __init__(
-        self,
-        app: App,
-        earlier: ReadableLog,
-        ledgers: Mapping[str, LedgerReader],
-        later: ReadableLog,
+        self, app: App, earlier: LogReader, ledgers: Mapping[str, LedgerReader], later: LogReader
     ) -> None:
         self.report = AuditReport(by_saga={saga.name: SagaCounts() for saga in app.sagas})
         self.judged = 0
@@ -286,7 +230,6 @@ class _Audit:
         self._purged_rows = 0
 
     def check_transactions(self, progress: Progress) -> None:
-        """Judge every transaction, and every ledger row without a transaction."""
         total = sum(self._later.counts().values())
         last = ""
         for summary in self._later.iterate():
@@ -307,7 +250,7 @@ class _Audit:
         progress("transactions", self.judged, total)
 
     def check_conservation(self, service: str, reader: LedgerReader) -> None:
-        """Run a service's own checks; a check that fails to run is a violation."""
+        """Run a service's own checks; a check that raises counts as a violation."""
         try:
             found = reader.audit()
         except RaytxError:
@@ -323,12 +266,10 @@ class _Audit:
             self.report.totals[name] = self.report.totals.get(name, 0) + amount
 
     def check_log(self) -> None:
-        """Check that the records are complete, undamaged, and agree with their index."""
         for text in self._later.verify():
             self.report.add(Violation(Check.TRANSACTION_LOG, "", text))
 
     def check_keys(self) -> None:
-        """Check that no two transactions have the same key."""
         # Comparing hashes needs little memory. Only keys with equal hashes are read again in full.
         hashes = sorted(self._keys)
         shared = {one for one, other in pairwise(hashes) if one == other}
@@ -342,21 +283,20 @@ class _Audit:
                 self.report.add(Violation(Check.UNIQUE_KEY, summary.transaction, text))
 
     def finish(self) -> AuditReport:
-        """Return the report, with what could not be checked."""
         report = self.report
         first = report.by_saga.get(self._first_saga, SagaCounts())
         report.committed, report.aborted = first.committed, first.aborted
         if report.open:
             report.left_out.append(
-                f"{report.open} open transactions: what they hold, and how they will end"
+                f"the holds and outcomes of {plural(report.open, 'open transaction')}"
             )
         if self._moved:
             report.left_out.append(
-                f"{self._moved} transactions that changed while the databases were being opened"
+                f"{plural(self._moved, 'transaction')} that changed while the audit was starting"
             )
         for (saga, version), count in sorted(self._undefined.items()):
             report.left_out.append(
-                f"missing rows of {count} transactions: "
+                f"missing rows of {plural(count, 'transaction')}: "
                 f"the app has no saga {saga!r} version {version}"
             )
         if self._purged_rows:
@@ -410,7 +350,9 @@ class _Audit:
             counts.open += 1
             self.report.open += 1
             if summary.parked:
-                self._park(summary.transaction)
+                self.report.parked += 1
+                if self.report.parked <= LISTED_MAX:
+                    self.report.parked_transactions.append(summary.transaction)
 
     def _list_resolved(self, resolved: Mapping[str, list[Resolved]]) -> None:
         steps = [one for found in resolved.values() for one in found]
@@ -427,11 +369,6 @@ class _Audit:
             for one in steps[:LISTED_MAX]
         ]
 
-    def _park(self, transaction: str) -> None:
-        self.report.parked += 1
-        if len(self.report.parked_transactions) < LISTED_MAX:
-            self.report.parked_transactions.append(transaction)
-
     def _plan(self, summary: TransactionSummary) -> Plan | None:
         plan = self._plans.get((summary.saga, summary.version))
         if plan is None:
@@ -443,7 +380,7 @@ class _Audit:
         return stored.state if stored is not None else None
 
     def _judge_unknown(self, below: str | None) -> None:
-        """Judge rows of transactions that the log does not have, up to an id; None = all."""
+        """Judge rows that have no transaction in the log, up to the id `below` (None: all)."""
         while True:
             heads = [one.head.transaction for one in self._ledgers if one.head is not None]
             lowest = min(heads, default=None)
@@ -454,7 +391,3 @@ class _Audit:
             self._purged_rows += len(rows) - len(violations)
             for violation in violations:
                 self.report.add(violation)
-
-
-def _ignore(_stage: str, _done: int, _total: int) -> None:
-    """Report no progress."""

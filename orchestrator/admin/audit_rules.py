@@ -1,24 +1,21 @@
-"""The rules of the audit: compares what the log says of one transaction with every ledger's rows.
+"""The audit's rules: pure functions that compare one transaction in the log with its ledger rows.
 
-The ledgers are read before the log, and transactions go on meanwhile. So the log is read twice,
-before and after the ledgers: a row is right if it fits any state that the transaction had in
-between. Pure functions.
+Transactions continue while the databases are being opened, so the log is read both before and after
+the ledgers. A row is valid if it fits any state that the transaction had in between.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.core.records import State
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-
-    from raytx.orchestrator.core.saga import Step
-    from raytx.orchestrator.runtime.participant import StepState
+from raytx.orchestrator.core.saga import Step
+from raytx.orchestrator.runtime.participant import StepState
 
 ABSENT: Final = ""
 
@@ -51,7 +48,7 @@ class Check(StrEnum):
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One violation; `transaction` is "" where it concerns a whole database."""
+    """A failed check; `transaction` is "" if it concerns a whole database."""
 
     check: Check
     transaction: str
@@ -59,21 +56,12 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Found(NamedTuple):
-    """A ledger row, and the service whose ledger has it."""
-
     service: str
     row: StepState
 
 
 class Plan:
-    """Which ledger rows a transaction must have, by its saga's definition.
-
-    Attributes:
-        saga: its name.
-        steps: service and operation by step.
-        performs: names of the steps that are performed after the commit.
-        committed: the final row state of every step of a committed transaction.
-    """
+    """The ledger rows that a transaction must have, according to its saga."""
 
     __slots__ = ("committed", "performs", "saga", "steps")
 
@@ -108,27 +96,15 @@ _PATHS: Final[Mapping[State, tuple[State, ...]]] = {
     State.ABORTED: (State.PREPARING, State.ABORTING, State.ABORTED),
 }
 _ENDED: Final = frozenset({State.COMMITTED, State.ABORTED})
-# The last state before every service had acknowledged.
-_UNFINISHED: Final[Mapping[State, State]] = {
-    state: State.COMMITTING
-    if State.COMMITTING in path
-    else State.ABORTING
-    if State.ABORTING in path
-    else State.PREPARING
-    for state, path in _PATHS.items()
-}
-# ASKED: a call outside may have taken something there.
+# The state of an ended transaction before every service had acknowledged.
+_UNFINISHED: Final = {State.COMMITTED: State.COMMITTING, State.ABORTED: State.ABORTING}
+# ASKED means that an external call may have reserved something.
 _HELD_ROWS: Final = frozenset({"PREPARED", "ASKED"})
 _DECIDED_ROWS: Final = frozenset({"COMMITTED", "ROLLED_BACK", "DONE"})
 
 
 class Verdict(NamedTuple):
-    """The violations of one transaction.
-
-    Attributes:
-        violations: what was found.
-        moved: whether some row fits only an earlier state than the present one.
-    """
+    """A transaction's violations; `moved` means that a row fits only an earlier state."""
 
     violations: Sequence[Violation]
     moved: bool = False
@@ -147,70 +123,54 @@ def judge(
     purged: bool,
     resolved: Collection[str] = (),
 ) -> Verdict:
-    """Judge one transaction that the log has.
+    """Judge a transaction that is in the log.
 
     Args:
-        transaction: its id.
-        state: its present state in the log.
-        plan: of its saga; None where the app does not have that version, and then missing rows are
-            not noticed.
-        rows: its rows in all ledgers.
-        earlier: returns its state before the ledgers were opened; None = it had not begun. Called
-            only where the present state does not explain the rows.
-        purged: whether it is older than the watermark, so that rows may have been purged.
-        resolved: steps that an operator has resolved. Their services need not have acknowledged
-            yet, but a row that contradicts the decision is still a violation.
+        plan: None if the app lacks the saga's version; missing rows then go unnoticed.
+        earlier: returns the state before the ledgers were opened, or None if the transaction had
+            not begun. It is called only if the current state does not explain the rows.
+        purged: whether the transaction is older than the watermark, so its rows may be gone.
+        resolved: steps that an operator has resolved. Their services may still lag behind, but a
+            row that contradicts the decision remains a violation.
     """
     by_step = {found.row.step: found for found in rows}
     observed = {step: found.row.state for step, found in by_step.items()}
     extra = list(_check_definition(transaction, plan, rows)) if rows else []
     if state is State.COMMITTED and plan is not None and observed == plan.committed and not extra:
         return _CLEAN
-    suspects = [
-        step
-        for step in _steps(plan, by_step)
-        if not _fits(step, state, plan, observed, purged=purged)
-    ]
+    fits = partial(_fits, plan=plan, observed=observed, purged=purged)
+    steps = {**plan.steps, **by_step} if plan else by_step
+    suspects = [step for step in steps if not fits(step, state)]
     if not suspects:
         return Verdict(extra)
     between = states_between(earlier(), state)
+    lagging = (*between, _UNFINISHED.get(state, state))
     wrong = [
         step
         for step in suspects
-        if not any(_fits(step, one, plan, observed, purged=purged) for one in between)
-        and not (
-            step in resolved and _fits(step, _UNFINISHED[state], plan, observed, purged=purged)
-        )
+        if not any(fits(step, one) for one in (lagging if step in resolved else between))
     ]
     moved = len(wrong) < len([step for step in suspects if step not in resolved])
     return Verdict(
-        [*extra, *(_wrong(transaction, state, step, by_step.get(step), plan) for step in wrong)],
+        [*extra, *(_mismatch(transaction, state, step, by_step.get(step), plan) for step in wrong)],
         moved,
     )
 
 
 def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> list[Violation]:
-    """Judge the rows of a transaction that the log does not have.
+    """Judge the rows of a transaction that is not in the log.
 
-    Args:
-        transaction: its id.
-        rows: its rows in all ledgers.
-        purged: whether it is older than the watermark, so that the log may have purged it. The log
-            never purges a transaction for which something is held.
+    If it is older than the watermark (`purged`), the log may have deleted it. The log never deletes
+    a transaction for which a service still holds something.
     """
     violations = []
+    missing = "but the log has no such transaction"
     for service, row in rows:
         if row.state in _HELD_ROWS:
-            text = (
-                f"{service} holds {row.operation!r} for step {row.step!r}, "
-                "but the log has no such transaction"
-            )
+            text = f"{service} holds {row.operation!r} for step {row.step!r}, {missing}"
             violations.append(Violation(Check.ORPHAN_HOLD, transaction, text))
         elif not purged:
-            text = (
-                f"{service} has step {row.step!r} as {row.state}, "
-                "but the log has no such transaction"
-            )
+            text = f"{service} has step {row.step!r} as {row.state}, {missing}"
             violations.append(Violation(Check.UNKNOWN_TRANSACTION, transaction, text))
     return violations
 
@@ -219,12 +179,6 @@ def states_between(earlier: State | None, now: State) -> tuple[State, ...]:
     """Return the states from `earlier` (None: not begun) to `now`, both included."""
     path = _PATHS[now]
     return path[path.index(earlier) :] if earlier in path else path if earlier is None else (now,)
-
-
-def _steps(plan: Plan | None, by_step: Mapping[str, Found]) -> Iterable[str]:
-    if plan is None:
-        return by_step
-    return [*plan.steps, *(step for step in by_step if step not in plan.steps)]
 
 
 def _fits(
@@ -239,27 +193,22 @@ def _fits(
     return row_state in (_PERFORMED_STEP if performs else _PREPARED_STEP)[state]
 
 
-def _wrong(
+def _mismatch(
     transaction: str, state: State, step: str, found: Found | None, plan: Plan | None
 ) -> Violation:
-    service, row_state = (
-        (found.service, found.row.state) if found is not None else (_service_of(plan, step), ABSENT)
-    )
+    service = found.service if found else plan.steps[step][0] if plan else "?"
+    row_state = found.row.state if found else ABSENT
     text = (
         f"step {step!r} at {service} {f'is {row_state}' if row_state else 'has no row'}, "
         f"but the transaction is {state.name}"
     )
     if row_state in _HELD_ROWS and state in _ENDED:
-        return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: what it holds is never released")
+        return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: its hold will never be released")
     if row_state in _DECIDED_ROWS and state is State.PREPARING:
         return Violation(
             Check.DURABILITY, transaction, f"{text}: it acted on a decision that is not stored"
         )
     return Violation(Check.ATOMICITY, transaction, text)
-
-
-def _service_of(plan: Plan | None, step: str) -> str:
-    return plan.steps[step][0] if plan is not None else "?"
 
 
 def _check_definition(

@@ -1,32 +1,30 @@
-"""What is wrong with a deployment, and what to do about it.
+"""Detects problems in a deployment and recommends what to do about them.
 
-`observe` reads the state of a deployment; `advise` judges it with one rule per problem. The rules
-are pure functions, and the console applies them too.
+`observe` reads the deployment's state, and `advise` applies one pure rule per problem.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.place import Loss, Place
+from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.records import Pause
-    from raytx.orchestrator.storage.place import DeploymentRecord
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
@@ -37,17 +35,13 @@ SERVICE_ACTOR_PREFIX = "service-"
 
 
 class Severity(StrEnum):
-    """How bad a problem is."""
-
     # Something is refused, or makes no progress.
     BAD = "bad"
-    # Somebody should look.
+    # It needs attention, but transactions still run.
     WARN = "warn"
 
 
 class Advice(NamedTuple):
-    """One problem, and what to do about it."""
-
     severity: Severity
     what: str
     do: str
@@ -55,20 +49,12 @@ class Advice(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
-    """The state of a deployment, as `advise` judges it.
+    """The state of a deployment.
 
     Attributes:
-        actors: as `Deployment.statuses` returns them.
-        backlog: open transactions, counted from the transaction log.
-        now_ms: Unix time.
-        without_reserve: databases whose reserved space is used up: their disk is full, or was a
-            moment ago.
-        free_bytes: on the disk of the data directory; None: unknown.
-        unauthenticated: the address of a Ray cluster that other machines can reach without a
-            token; "" = none.
-        paused: descriptions of the sagas and services that an operator has paused.
-        losses: what failovers and restores of the database have lost.
-        unreadable: why the database does not answer this process; then only `actors` is known.
+        without_reserve: databases that have used up their reserved space on a full disk.
+        unauthenticated: the address of a Ray cluster that others can reach without a token.
+        unreadable: why the database cannot be read; only `actors` is known in that case.
     """
 
     actors: Sequence[Mapping[str, Any]]
@@ -77,7 +63,7 @@ class Observed:
     without_reserve: Sequence[str] = ()
     free_bytes: int | None = None
     unauthenticated: str = ""
-    paused: Sequence[str] = field(default=())
+    paused: Sequence[str] = ()
     losses: Sequence[Loss] = ()
     unreadable: str = ""
 
@@ -85,16 +71,6 @@ class Observed:
 def observe(
     place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
 ) -> Observed:
-    """Read the present state of a deployment.
-
-    Args:
-        place: of the deployment.
-        record: of the deployment that runs there.
-        actors: their present statuses.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED: the log cannot be read.
-    """
     now_ms = time.time_ns() // 1_000_000
     try:
         with closing(LogReader(place.read_log())) as log:
@@ -102,13 +78,12 @@ def observe(
         losses = place.losses()
     except IndefiniteError as error:
         return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
-    disk = os.statvfs(place.path)
     return Observed(
         actors=actors,
         backlog=backlog,
         now_ms=now_ms,
         without_reserve=place.without_reserve(record.services),
-        free_bytes=disk.f_bavail * disk.f_frsize,
+        free_bytes=shutil.disk_usage(place.path).free,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
         losses=losses,
@@ -116,27 +91,24 @@ def observe(
 
 
 def advise(observed: Observed) -> list[Advice]:
-    """Return all problems, the worst first; empty if there is none."""
+    """Return all problems, the worst first."""
     found = [advice for rule in RULES for advice in rule(observed)]
     return sorted(found, key=lambda advice: list(Severity).index(advice.severity))
 
 
 def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
-    """Return whether every actor serves and no problem is `bad`."""
     return all(actor["state"] == "serving" for actor in observed.actors) and not any(
         one.severity is Severity.BAD for one in advice
     )
 
 
 def describe_pause(pause: Pause) -> str:
-    """Describe what is paused, by whom, since when and why."""
     what = f"service {pause.service}" if pause.service else f"saga {pause.saga}"
     reason = f": {redact(pause.reason)}" if pause.reason else ""
     return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
 
 
 def describe_loss(loss: Loss) -> Advice:
-    """Say what a failover or a restore has lost, and what to do."""
     what = "may have lost commits; no running actor could count them"
     if loss.is_counted:
         what = f"lost {loss.decisions:,} decisions in {loss.turns:,} confirmed commits"
@@ -146,29 +118,29 @@ def describe_loss(loss: Loss) -> Advice:
         Severity.BAD if loss.turns else Severity.WARN,
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
         f"outcomes that callers got from {iso(loss.kept_ms)} until then may not hold: submit "
-        "their keys again, and compare with outside systems (docs/how-to/failover.md)",
+        "their keys again, and compare with external systems (docs/how-to/failover.md)",
     )
 
 
 def database_away(observed: Observed) -> Iterator[Advice]:
-    """Report a database server that does not answer, or is full."""
     waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
     if waiting:
         yield Advice(
             Severity.BAD,
-            f"the database is away or full: {', '.join(map(_log_role, waiting))} waiting for "
-            f"{waiting[0]['waiting_for']}",
-            "start the server, promote its standby or make room; `raytx doctor` checks it. Leave "
-            "the deployment running: transactions continue automatically",
+            f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} "
+            f"waiting for {waiting[0]['waiting_for']}",
+            "start the server, promote its standby or free disk space (`raytx doctor`). "
+            "Leave the deployment running: transactions continue automatically",
         )
     elif observed.unreadable:
         yield Advice(
-            Severity.BAD, f"the database is away: {observed.unreadable}", "`raytx doctor` checks it"
+            Severity.BAD,
+            f"the database is unavailable: {observed.unreadable}",
+            "run `raytx doctor` to check the connection",
         )
 
 
 def lost_commits(observed: Observed) -> Iterator[Advice]:
-    """Report what the database has lost, the newest first; after a day as a warning."""
     for loss in reversed(observed.losses):
         if loss.is_recent(observed.now_ms):
             yield describe_loss(loss)
@@ -177,14 +149,13 @@ def lost_commits(observed: Observed) -> Iterator[Advice]:
 
 
 def unreachable(observed: Observed) -> Iterator[Advice]:
-    """Report actors that do not answer."""
     silent = _in_state(observed, "unreachable")
     if len(silent) == len(observed.actors) > 1:
         yield Advice(
             Severity.BAD,
             "no actor answers",
             "the supervisor or Ray is down, or cannot be reached from here: check the network and "
-            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has ended",
+            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited",
         )
         return
     for actor in silent:
@@ -197,24 +168,22 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
 
 
 def refused(observed: Observed) -> Iterator[Advice]:
-    """Report actors that have refused their database."""
     for actor in _in_state(observed, "refused"):
         yield Advice(
             Severity.BAD,
-            f"{actor['name']} does not serve: {actor.get('detail') or 'it refused its database'}",
+            f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
             "restore the newest backup of the whole data directory, never a part of it, "
             "then `raytx up`",
         )
 
 
 def full_disk(observed: Observed) -> Iterator[Advice]:
-    """Report disks that are full, or nearly full."""
     for name in observed.without_reserve:
         yield Advice(
             Severity.BAD,
             f"the disk of {name} is full: new transactions are refused ({ErrorCode.DISK_FULL})",
-            "make room; open transactions end on reserved space, and new ones are accepted again "
-            "automatically",
+            "free disk space; open transactions finish using reserved space, and new ones are then "
+            "accepted automatically",
         )
     if (
         not observed.without_reserve
@@ -224,12 +193,11 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
         yield Advice(
             Severity.WARN,
             f"the disk of the data directory has only {observed.free_bytes >> 20} MiB left",
-            "make room, or lower retention_ms",
+            "free disk space, or lower retention_ms",
         )
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:
-    """Report services whose circuit breaker is open in any shard."""
     reports_of: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
     for actor in observed.actors:
         for service, report in (actor.get("breakers") or {}).items():
@@ -239,27 +207,25 @@ def breakers(observed: Observed) -> Iterator[Advice]:
         since_s = max((observed.now_ms - min(report["since_ms"] for report in reports)) // 1_000, 0)
         yield Advice(
             Severity.BAD,
-            f"{service} is down for {since_s} s ({reports[0]['last_error']}): transactions that "
-            f"need it are refused ({ErrorCode.UNAVAILABLE})",
+            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): "
+            f"transactions that need it are refused ({ErrorCode.UNAVAILABLE})",
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
         )
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:
-    """Report transactions that are undecided although their deadline has passed."""
     count = observed.backlog.overdue
     if count:
+        late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
         yield Advice(
             Severity.BAD,
-            f"{count} transactions are undecided more than {OVERDUE_MS // 1_000} s after their "
-            "deadline",
-            "a shard or the log makes no progress: read logs/shard-*.jsonl and logs/log-*.jsonl",
+            f"{plural(count, 'transaction')} still undecided {late}",
+            "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
         )
 
 
 def refusals(observed: Observed) -> Iterator[Advice]:
-    """Report sagas for which a shard has no room, and submits that were refused lately."""
     overloaded: dict[str, str] = {}
     latest: dict[str, tuple[int, str]] = {}
     counts = Counter[str]()
@@ -283,15 +249,14 @@ def refusals(observed: Observed) -> Iterator[Advice]:
         ):
             yield Advice(
                 Severity.WARN,
-                f"{counts[code]} submits were refused with {code} since the shards started, the "
-                f"last one {max(observed.now_ms - at_ms, 0) // 1_000} s ago"
+                f"{plural(counts[code], 'submit')} refused with {code} since the shards started, "
+                f"the last one {max(observed.now_ms - at_ms, 0) // 1_000} s ago"
                 + (f": {redact(message)}" if message else ""),
                 _REFUSAL_REMEDIES[code],
             )
 
 
 def recovering(observed: Observed) -> Iterator[Advice]:
-    """Report actors that are not ready yet."""
     for actor in _in_state(observed, "recovering"):
         detail = actor.get("detail")
         yield Advice(
@@ -303,7 +268,6 @@ def recovering(observed: Observed) -> Iterator[Advice]:
 
 
 def parked(observed: Observed) -> Iterator[Advice]:
-    """Report steps of decided transactions that cannot be finished without an operator."""
     at_least = "at least " if observed.backlog.parked_more else ""
     for (service, code), count in sorted(observed.backlog.parked.items()):
         where = f" at {service}" if service else ""
@@ -315,7 +279,6 @@ def parked(observed: Observed) -> Iterator[Advice]:
 
 
 def in_doubt(observed: Observed) -> Iterator[Advice]:
-    """Report services where steps have been prepared but undecided for too long."""
     for actor in observed.actors:
         count = int(total(actor.get("figures"), "in_doubt"))
         if count:
@@ -323,27 +286,25 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
                 Severity.WARN,
                 f"{count} prepared but undecided at {_log_role(actor)} for longer than "
                 "in_doubt_after_ms",
-                "the service asks for the decision automatically; if this persists, a shard makes "
-                "no progress: read logs/shard-*.jsonl",
+                "the service asks for the decision automatically; if this persists, a shard is not "
+                "making progress: read logs/shard-*.jsonl",
             )
 
 
 def unfinished(observed: Observed) -> Iterator[Advice]:
-    """Report decided transactions that some service has not committed or rolled back yet."""
     count = observed.backlog.unfinished
     if count:
         yield Advice(
             Severity.WARN,
             f"{count} decided but not finished, the oldest for "
-            f"{observed.backlog.oldest_unfinished_ms // 1_000} s: services still hold what they "
-            "prepared",
+            f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
+            "still held",
             "`raytx list --state open` lists them; `raytx show ID` says which service has not "
             "acknowledged",
         )
 
 
 def restarting(observed: Observed) -> Iterator[Advice]:
-    """Report actors that die repeatedly."""
     for actor in observed.actors:
         if (actor.get("restarts") or 0) >= RESTARTS_MAX:
             yield Advice(
@@ -355,19 +316,17 @@ def restarting(observed: Observed) -> Iterator[Advice]:
 
 
 def paused(observed: Observed) -> Iterator[Advice]:
-    """Report sagas and services that an operator has paused."""
     for what in observed.paused:
-        yield Advice(Severity.WARN, f"paused: {what}", "`raytx resume` ends the pause")
+        yield Advice(Severity.WARN, f"paused: {what}", "run `raytx resume` to lift the pause")
 
 
 def unauthenticated(observed: Observed) -> Iterator[Advice]:
-    """Report a Ray cluster on which anybody who can reach it may run code."""
     if observed.unauthenticated:
         yield Advice(
             Severity.WARN,
             f"Ray at {observed.unauthenticated} needs no token, and other machines can reach it",
             "start the cluster with RAY_AUTH_MODE=token, or block its ports: "
-            "everybody who reaches them can run any code",
+            "anyone who can reach them can run any code",
         )
 
 
@@ -393,7 +352,7 @@ _REFUSAL_REMEDIES: dict[str, str] = {
     ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
     "top`, or raise open_transactions_max",
     ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
-    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has room",
+    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has space",
 }
 # What to do about a parked step, by its code.
 _REMEDIES: dict[str, str] = {
@@ -406,7 +365,7 @@ _REMEDIES: dict[str, str] = {
     "process's log first",
     ErrorCode.FAILOVER: "a failover or restore may have lost the decision: check the external "
     "systems, then `raytx retry ID` to commit, or `raytx cancel ID` to abort",
-    ErrorCode.SUSPECT: "its shard died while running it, so it is now tried alone: wait",
+    ErrorCode.SUSPECT: "its shard died while running it, so it is now retried in isolation: wait",
     ErrorCode.VIOLATION: "log and ledger contradict each other: stop the deployment, run "
     "`raytx audit`, and find out which database was changed",
 }
@@ -427,12 +386,12 @@ def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
 
 
 def _log_role(actor: Mapping[str, Any]) -> str:
-    """Return the role that the names of an actor's log files begin with."""
+    """Return the prefix of an actor's log file names."""
     return str(actor["name"]).removeprefix(SERVICE_ACTOR_PREFIX)
 
 
 def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """The worst circuit breaker of every service among all shards; of equals the oldest."""
+    """Return each service's worst circuit breaker among the shards; the oldest wins a tie."""
     worst: dict[str, Mapping[str, Any]] = {}
     for status in statuses:
         for service, report in (status.get("breakers") or {}).items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,7 +12,7 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raytx.orchestrator.admin.number_text import size
+from raytx.orchestrator.admin.number_text import plural, size
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
@@ -25,14 +26,12 @@ from raytx.orchestrator.cli.options import (
 from raytx.orchestrator.cli.output import Typed, print_note, print_result, report_errors
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raytx.orchestrator.admin.audit import AuditReport
     from raytx.orchestrator.admin.backup import Backup
-    from raytx.orchestrator.storage.place import Place
 
 
 def backup(
@@ -41,9 +40,9 @@ def backup(
     data: Data = DATA_DEFAULT,
     as_json: Json = False,
 ) -> None:
-    """Copy the data as it is at one moment into a directory, with the deployment up or down.
+    """Write a consistent copy of a running or stopped deployment to a directory.
 
-    Transactions continue meanwhile. `raytx up --data TO` starts a deployment on the copy.
+    Transactions are not paused. `raytx up --data TO` starts a deployment on the copy.
     The tables of a SqlService are not copied.
 
     Example: raytx backup /backups/orders-monday --data orders
@@ -54,7 +53,7 @@ def backup(
         place = existing(data)
         to = to.expanduser().resolve()
         for path in unfinished_backups(to.parent):
-            print_note(f"{path} is the rest of a backup that was killed: delete it")
+            print_note(f"{path} was left behind by an interrupted backup: delete it")
         left_out = _left_out(place)
         with interrupted_by_sigterm(), output.progress_bar() as progress:
             made = back_up(
@@ -82,7 +81,8 @@ def _text(made: Backup, to: Path) -> Text:
     still_open = f", {made.open:,} of them open" if made.open else ""
     return Text(
         f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
-        f"{made.transactions:,} transactions{still_open}; {size(made.bytes)} in {made.seconds} s"
+        f"{plural(made.transactions, 'transaction')}{still_open}; "
+        f"{size(made.bytes)} in {made.seconds} s"
         + "".join(
             f"\nleft out: {one}; to restore them with their ledger, back up the whole database"
             for one in made.left_out
@@ -92,7 +92,7 @@ def _text(made: Backup, to: Path) -> Text:
 
 @contextmanager
 def interrupted_by_sigterm() -> Iterator[None]:
-    """Let SIGTERM interrupt like Ctrl-C, so that nothing is left of a backup or a copy."""
+    """Treat SIGTERM like Ctrl-C, so that partial output is cleaned up."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
@@ -138,7 +138,7 @@ def copy(
         Typed.data = place.data
         if app is None and place.record() is None:
             raise DefiniteError(
-                ErrorCode.CONFIG, f"--app: {place.data} names none, and the audit needs it"
+                ErrorCode.CONFIG, f"--app: {place.data} does not name an app; the audit needs one"
             )
         made = copy_deployment(
             place,
@@ -158,4 +158,4 @@ def copy(
 
 def _audited(report: AuditReport) -> str:
     count = sum(one.committed + one.aborted + one.open for one in report.by_saga.values())
-    return f"audit ok, {count:,} transactions, {report.open:,} open"
+    return f"audit ok, {plural(count, 'transaction')}, {report.open:,} open"

@@ -1,8 +1,4 @@
-"""The commands that change transactions, sagas and services, and `raytx acts`, which lists them.
-
-`retry`, `cancel` and `resolve` act on transactions; `pause` and `resume` on a saga or a service.
-The log stores every operator action, with who, when and why, before it is carried out.
-"""
+"""Operator actions `retry`, `cancel`, `resolve`, `pause` and `resume`, and `acts` to list them."""
 
 import getpass
 import os
@@ -53,10 +49,11 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
 Reason = Annotated[
-    str, typer.Option("--reason", metavar="TEXT", help="Why; stored with the operator action.")
+    str, typer.Option("--reason", metavar="TEXT", help="Reason, stored with the action.")
 ]
 Who = Annotated[
-    str | None, typer.Option("--who", metavar="NAME", help="Who does this; by default user@host.")
+    str | None,
+    typer.Option("--who", metavar="NAME", help="Operator's name. Defaults to user@host."),
 ]
 Timeout = Annotated[
     float,
@@ -139,9 +136,7 @@ def resolve(
     reason: Annotated[
         str,
         typer.Option(
-            "--reason",
-            metavar="TEXT",
-            help="What was done by hand; stored with the operator action.",
+            "--reason", metavar="TEXT", help="What you did manually; stored with the action."
         ),
     ],
     data: Data = DATA_DEFAULT,
@@ -218,10 +213,12 @@ def acts(
     ] = None,
     *,
     data: Data = DATA_DEFAULT,
-    limit: Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="At most so many.")] = 100,
+    limit: Annotated[
+        int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number of actions.")
+    ] = 100,
     as_json: Json = False,
 ) -> None:
-    """List operator actions, the newest first; works with the deployment up or down.
+    """List operator actions, newest first. The deployment need not be running.
 
     Example: raytx acts --limit 20
     """
@@ -239,7 +236,6 @@ def acts(
 
 
 def default_operator() -> str:
-    """Return user@host, which names the operator where `--who` is not given."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):
@@ -328,6 +324,6 @@ def _print_results(results: list[ActionResult], *, as_json: bool) -> None:
     plain = [redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in results]
     print_result(
         {"counts": Counter(one.done for one in results), "transactions": plain},
-        table if results else "no transaction matches",
+        table if results else "no matching transactions",
         as_json=as_json,
     )

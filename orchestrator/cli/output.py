@@ -1,7 +1,7 @@
-"""How commands print: results on stdout as text or JSON, errors and progress on stderr.
+"""Command output: results go to stdout as text or JSON, and errors and progress to stderr.
 
-Exit codes: 0 done, 1 failed (a transaction aborted, the audit found something), 2 wrong use, 3 the
-deployment cannot be reached.
+Exit codes: 0 success, 1 failure (a transaction aborted, or the audit found a violation), 2 usage
+error, 3 deployment unreachable.
 """
 
 from __future__ import annotations
@@ -11,31 +11,30 @@ import re
 import shlex
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import zip_longest
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import typer
+from msgspec.structs import astuple
 from rich.cells import cell_len
-from rich.console import Console, Group
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.padding import Padding
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.admin.health import describe_loss
+from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-    from pathlib import Path
-
-    from rich.console import ConsoleOptions, RenderableType, RenderResult
-
     from raytx.orchestrator.admin.audit import AuditReport
-    from raytx.orchestrator.storage.place import DeploymentRecord
 
 EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
 # A command in a text, unless it names a data directory or needs none
@@ -59,18 +58,11 @@ STATE_STYLES = {
 
 
 def console() -> Console:
-    """Return a console for standard output."""
     return Console(emoji=False, width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
 
 
 def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
-    """Print the result of a command on stdout.
-
-    Args:
-        data: the result as plain data, for `--json`.
-        text: the result for a person: anything that rich prints; brackets in it are no markup.
-        as_json: which of the two to print.
-    """
+    """Print `data` as JSON, or `text` (any rich renderable) without interpreting markup."""
     if as_json:
         typer.echo(json.dumps(data))
     else:
@@ -78,26 +70,18 @@ def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
 
 
 def print_note(text: str) -> None:
-    """Print a note on stderr, unless it is empty."""
     if text:
         typer.echo(f"raytx: {text}", err=True)
 
 
 class Typed:
-    """What the user typed for the running command.
-
-    Attributes:
-        data: the value of `--data`; None without it.
-    """
+    """Remembers the `--data` value that the user typed for the running command."""
 
     data: Path | str | None = None
 
 
 def complete_commands(text: str) -> str:
-    """Add `--data` to the commands that a text recommends, so that they can be copied.
-
-    Nothing is added where the user did not type it either.
-    """
+    """Add the user's `--data` to the commands that a text recommends, so they can be copied."""
     if Typed.data is None:
         return text
     option = f" --data {shlex.quote(str(Typed.data))}"
@@ -106,7 +90,7 @@ def complete_commands(text: str) -> str:
 
 @contextmanager
 def report_errors(*, as_json: bool) -> Iterator[None]:
-    """Print an error of raytx on stderr, as a line or as JSON, and exit with the code that fits."""
+    """Print a raytx error on stderr, as text or JSON, and exit with the matching code."""
     try:
         yield
     except RaytxError as error:
@@ -120,7 +104,7 @@ def report_errors(*, as_json: bool) -> Iterator[None]:
 
 @contextmanager
 def progress_messages() -> Iterator[Callable[[str], None]]:
-    """Show each message beside a spinner on stderr; as plain lines where that is no terminal."""
+    """Show messages beside a spinner on stderr, or as plain lines if it is not a terminal."""
     err = Console(emoji=False, stderr=True, highlight=False)
     if not err.is_terminal:
         yield lambda text: err.print(f"raytx: {text}", markup=False, soft_wrap=True)
@@ -131,7 +115,7 @@ def progress_messages() -> Iterator[Callable[[str], None]]:
 
 @contextmanager
 def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
-    """Show stage, done and total as a bar on stderr; nothing where that is no terminal."""
+    """Show a progress bar (stage, done, total) on stderr, if it is a terminal."""
     err = Console(emoji=False, stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
@@ -142,7 +126,6 @@ def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
 
 
 def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
-    """Describe a deployment as plain data."""
     return {
         "data": data,
         "state": record.state,
@@ -162,14 +145,13 @@ def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
 
 
 def deployment_text(record: DeploymentRecord, data: str) -> Text:
-    """Describe a deployment for a person."""
-    orchestrators = f"{record.shards} orchestrator{'s' if record.shards > 1 else ''}"
+    shards = plural(record.shards, "shard")
     supervisor = "supervisor" if record.keeper else "embedded, supervisor"
     joined = "" if record.own_head else " (joined)"
     host = f" on {record.host}" if record.on_cluster else ""
     lines = [
         f"deployment  {data}  ({record.namespace})",
-        f"app         {record.app}: log, {orchestrators}, services {', '.join(record.services)}",
+        f"app         {record.app}: log, {shards}, services {', '.join(record.services)}",
         f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}{host}",
     ]
     if record.dashboard:
@@ -181,55 +163,43 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
 
 
 def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
-    """List every actor and its state."""
     table = make_table("actor", "role", "state", "pid", "node", "epoch", "restarts", "detail")
     for actor in actors:
         table.add_row(
             actor["name"],
-            actor["role"],
+            "shard" if actor["role"] == "orchestrator" else actor["role"],
             styled_state(actor["state"]),
             *(_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts")),
-            _detail("waits for the database" if actor.get("waiting_for") else actor.get("detail")),
+            _detail(
+                "waiting for the database" if actor.get("waiting_for") else actor.get("detail")
+            ),
         )
     return table
 
 
+@dataclass(frozen=True)
 class ReasonLines:
-    """A rich renderable with a heading, and each row with its reason.
+    """A table whose last column, the reason, moves below its row if it does not fit beside it.
 
-    Args:
-        headers: one for each cell, then one for the reasons.
-        rows: the cells of each row.
-        reasons: the reason of each row, of any length; may be empty.
-        styles: the style of each row's first cell.
-        right: index of the column that is aligned right, if any is.
+    `styles` apply to the first cell of each row, and `right` is the index of a right-aligned
+    column.
     """
 
-    def __init__(
-        self,
-        headers: Sequence[str],
-        rows: Sequence[Sequence[str]],
-        reasons: Sequence[str],
-        styles: Sequence[str] = (),
-        right: int | None = None,
-    ) -> None:
-        self._headers, self._rows, self._reasons, self._styles, self._right = (
-            headers,
-            rows,
-            reasons,
-            styles,
-            right,
-        )
+    headers: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    reasons: Sequence[str]
+    styles: Sequence[str] = ()
+    right: int | None = None
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        *headers, header = self._headers
-        widths = [max(map(cell_len, column)) for column in zip(headers, *self._rows, strict=True)]
+        *headers, header = self.headers
+        widths = [max(map(cell_len, column)) for column in zip(headers, *self.rows, strict=True)]
         room = options.max_width - sum(widths) - len(_GAP) * len(widths)
         yield Text(
             self._line([*headers, header if len(header) <= room else ""], [*widths, 0]), "bold"
         )
         for row, reason, style in zip_longest(
-            self._rows, self._reasons, self._styles[: len(self._rows)], fillvalue=""
+            self.rows, self.reasons, self.styles[: len(self.rows)], fillvalue=""
         ):
             beside = len(reason) <= room and "\n" not in reason
             line = self._line([*row, reason if beside else ""], [*widths, 0])
@@ -246,7 +216,7 @@ class ReasonLines:
 
     def _line(self, cells: Sequence[str], widths: Sequence[int]) -> str:
         padded = [
-            f"{space}{cell}" if number == self._right else f"{cell}{space}"
+            f"{space}{cell}" if number == self.right else f"{cell}{space}"
             for number, (cell, width) in enumerate(zip(cells, widths, strict=True))
             for space in [" " * (width - cell_len(cell))]
         ]
@@ -254,7 +224,6 @@ class ReasonLines:
 
 
 def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
-    """List submitted transactions with their outcomes."""
     states = [one["status"].lower() for one in outcomes]
     return ReasonLines(
         ("status", "transaction", "key", "code  service  message"),
@@ -271,21 +240,18 @@ def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
 
 
 def audit_text(report: AuditReport) -> RenderableType:
-    """Summarise an audit, the worst finding first."""
     verdict = (
         Text("audit ok", "bold green")
         if report.ok
-        else Text(f"audit failed: {report.violations} violations", "bold red")
+        else Text(f"audit failed: {plural(report.violations, 'violation')}", "bold red")
     )
     losses = [
         Text(f"{one.what}; {one.do}", "bold red") for one in map(describe_loss, report.losses)
     ]
     parts: list[RenderableType] = [verdict, *losses, *_counts_by_saga(report)]
     if report.totals:
-        totals = make_table("total", "value", numbers=("value",))
-        for name, value in report.totals.items():
-            totals.add_row(name, f"{value:,}")
-        parts.append(totals)
+        rows = [(name, f"{value:,}") for name, value in report.totals.items()]
+        parts.append(make_table("total", "value", rows=rows, numbers=("value",)))
     for title, one in (("worst", report.worst_violation), ("first", report.first_violation)):
         if one is not None:
             parts.append(
@@ -329,12 +295,10 @@ def make_table(
 
 
 def styled_state(state: str) -> Text:
-    """Return a state in its colour."""
     return Text(state, STATE_STYLES.get(state, ""))
 
 
 def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
-    """Count the transactions of all sagas, and of each saga where there are several."""
     sagas = report.by_saga
     committed = sum(counts.committed for counts in sagas.values())
     aborted = sum(counts.aborted for counts in sagas.values())
@@ -345,15 +309,11 @@ def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
     if len(sagas) <= 1:
         return [total]
     counts_of = ("committed", "aborted", "open")
-    table = make_table("saga", *counts_of, numbers=counts_of)
-    for name, counts in sorted(sagas.items()):
-        table.add_row(
-            name or "(cancelled before it was submitted)",
-            f"{counts.committed:,}",
-            f"{counts.aborted:,}",
-            f"{counts.open:,}",
-        )
-    return [total, table]
+    rows = [
+        (name or "(cancelled before it was submitted)", *map(number, astuple(counts)))
+        for name, counts in sorted(sagas.items())
+    ]
+    return [total, make_table("saga", *counts_of, rows=rows, numbers=counts_of)]
 
 
 def _or_dash(value: Any) -> str:

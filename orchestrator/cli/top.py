@@ -20,7 +20,7 @@ from rich.text import Text
 from raytx.orchestrator.admin.health import breakers_of, describe_pause
 from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
+from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.orchestrator.cli.output import report_errors, styled_state
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
@@ -98,17 +98,15 @@ def top(
     *,
     data: Data = DATA_DEFAULT,
     every: Annotated[
-        float, typer.Option(min=0.1, max=3_600, help="Seconds between two updates.")
+        float, typer.Option(min=0.1, max=3_600, help="Seconds between updates.")
     ] = 2.0,
     once: Annotated[bool, typer.Option("--once", help="Print one update, then exit.")] = False,
-    timeout: Annotated[
-        float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
-    ] = 5.0,
+    timeout: ActorTimeout = 5.0,
     as_json: Json = False,
 ) -> None:
-    """Show rates, latencies and states, live until Ctrl-C; exit 3 if nothing runs.
+    """Show live rates, latencies and states until Ctrl-C; exit 3 if nothing is running.
 
-    Prints one update where the output is no terminal.
+    Prints a single update if the output is not a terminal.
 
     Example: raytx top --every 5
     """
@@ -132,22 +130,14 @@ def top(
 
 
 class StatusReader:
-    """Reads the statuses of a deployment repeatedly, also after it was restarted.
-
-    Args:
-        data: its data directory.
-        timeout_s: how long to wait for the slowest actor.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: nothing runs there.
-    """
+    """Reads a deployment's statuses repeatedly, following it across restarts."""
 
     def __init__(self, data: Path, timeout_s: float) -> None:
         self.place, self._timeout_s = place_at(data), timeout_s
         self._deployment = self._attach()
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
-        """Yield a frame and remarks to show above it, every so many seconds, endlessly."""
+        """Yield a frame and its remarks (pauses and errors) at every interval, forever."""
         before, _ = self._read()
         # Never set: rates are measured between two readings, so the time has to pass.
         pause = threading.Event()
@@ -158,7 +148,6 @@ class StatusReader:
             before = after
 
     def close(self) -> None:
-        """Detach from the deployment."""
         self._deployment.stop()
 
     def _attach(self) -> Deployment:
@@ -167,7 +156,6 @@ class StatusReader:
         return attach(self.place.path)
 
     def _read(self) -> tuple[Sequence[Status], list[str]]:
-        """Return every actor's status, with remarks; attach again if the deployment restarted."""
         try:
             record = self.place.record()
             if record is not None and record.run != self._deployment.run:

@@ -9,16 +9,12 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import format_duration, plain_number, short_number
-from raytx.orchestrator.admin.timeline import Phase, Scale, lanes
+from raytx.orchestrator.admin.timeline import Lane, Phase, Scale, Timeline, lanes, times_of
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from raytx.orchestrator.admin.timeline import Lane, Timeline
 
 # Rates and percentiles are those of this time
 WINDOW_MS = 5_000
@@ -54,14 +50,12 @@ _BAR_MIN = 4
 
 
 class Sample(NamedTuple):
-    """The status of every actor at one time (Unix ms)."""
-
     at_ms: int
     statuses: list[dict[str, Any]]
 
 
 class Point(NamedTuple):
-    """The whole deployment at one time; rates are per second, None is unknown."""
+    """The deployment's metrics at one time; rates are per second, and None means unknown."""
 
     at_ms: int
     committed: float | None
@@ -73,7 +67,7 @@ class Point(NamedTuple):
 
 
 class RecentMetrics:
-    """Keeps the newest samples, and points of the last ten minutes; thread-safe."""
+    """Keeps the latest samples and ten minutes of points; thread-safe."""
 
     def __init__(self) -> None:
         self._samples: deque[Sample] = deque(maxlen=_WINDOW_SAMPLES)
@@ -81,7 +75,6 @@ class RecentMetrics:
         self._lock = threading.Lock()
 
     def add(self, sample: Sample) -> None:
-        """Add a sample that is newer than all others."""
         with self._lock:
             while self._samples and self._samples[0].at_ms < sample.at_ms - 2 * WINDOW_MS:
                 self._samples.popleft()
@@ -91,17 +84,14 @@ class RecentMetrics:
                 self._points.popleft()
 
     def latest(self) -> Sample | None:
-        """The newest sample."""
         with self._lock:
             return self._samples[-1] if self._samples else None
 
     def window(self) -> MetricsWindow:
-        """The last seconds; None without samples."""
         with self._lock:
             return self._window() if self._samples else MetricsWindow({})
 
     def points(self) -> list[Point]:
-        """The points of the charts, the oldest first."""
         with self._lock:
             return list(self._points)
 
@@ -113,7 +103,7 @@ class RecentMetrics:
 
 
 def plots(points: Sequence[Point], now_ms: int) -> list[Plot]:
-    """The charts of the last ten minutes, or of the shorter time since the first point."""
+    """Draw the last ten minutes, or the time since the first point if that is shorter."""
     sampled_ms = now_ms - points[0].at_ms if points else 0
     minutes = max(-(-sampled_ms // _MINUTE_MS), 1)
     begin_ms = now_ms - min(minutes * _MINUTE_MS, KEPT_MS)
@@ -151,7 +141,7 @@ def _line(points: Iterable[Point], field: str) -> list[tuple[int, float | None]]
 
 
 class Series(NamedTuple):
-    """One line: (Unix ms, value) in order of time, None is a gap. `kind` names its colour."""
+    """A line's (Unix ms, value) points, where None is a gap; `kind` selects its colour."""
 
     name: str
     kind: str
@@ -159,15 +149,11 @@ class Series(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """A labelled position on an axis."""
-
     at: float
     label: str
 
 
 class Line(NamedTuple):
-    """A series as an SVG path, and its last value."""
-
     name: str
     kind: str
     path: str
@@ -175,7 +161,6 @@ class Line(NamedTuple):
 
     @property
     def last_text(self) -> str:
-        """The last value for people."""
         return "unknown" if self.last is None else plain_number(self.last)
 
 
@@ -191,8 +176,6 @@ class Plot(NamedTuple):
 
 
 class Bar(NamedTuple):
-    """A part of a lane; `kind` names its colours."""
-
     x: int
     width: int
     kind: str
@@ -200,8 +183,6 @@ class Bar(NamedTuple):
 
 
 class DrawnLane(NamedTuple):
-    """One line of a timeline: a step, or the transaction itself."""
-
     name: str
     detail: str
     bars: list[Bar]
@@ -209,8 +190,6 @@ class DrawnLane(NamedTuple):
 
 
 class Picture(NamedTuple):
-    """A timeline; `compressed` says that long gaps are shortened."""
-
     lanes: list[DrawnLane]
     phases: list[str]
     span: str
@@ -218,15 +197,6 @@ class Picture(NamedTuple):
 
 
 def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_ms: int) -> Plot:
-    """Draw series over time.
-
-    Args:
-        title: of the chart.
-        unit: of the values.
-        series: the lines.
-        begin_ms: start of the time axis, Unix ms.
-        end_ms: its end, later than the start.
-    """
     values = [value for one in series for _, value in one.points if value is not None]
     top = axis_end(max(values, default=0.0))
     lines = [
@@ -244,64 +214,41 @@ def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_
 
 
 def picture(found: Timeline, now_ms: int) -> Picture:
-    """Draw the timeline of a transaction.
-
-    Args:
-        found: the transaction.
-        now_ms: Unix ms, the end of what has not ended.
-    """
     drawn = lanes(found, now_ms)
     until_ms = found.ended_ms or max(now_ms, found.began_ms)
     decided_ms = found.decided_ms or until_ms
-    times = {found.began_ms, decided_ms, until_ms}
-    times |= {time for lane in drawn for span in lane.spans for time in (span.from_ms, span.to_ms)}
-    times |= {time for lane in drawn for time in lane.parked_ms}
-    times = {max(time, found.began_ms) for time in times}
-    pen = _Pen(found.began_ms, Scale(times, TIMELINE_WIDTH - _BAR_MIN))
-    whole = [pen.bar(found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
+    times = times_of(found, drawn) | {until_ms}
+    scale = Scale(times, TIMELINE_WIDTH - _BAR_MIN)
+    whole = [_bar(scale, found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
     if found.decided_ms:
-        whole.append(pen.bar(decided_ms, until_ms, "end", going=not found.ended_ms))
-    steps = [DrawnLane(lane.step, lane.service, pen.bars(lane), pen.marks(lane)) for lane in drawn]
+        whole.append(_bar(scale, decided_ms, until_ms, "end", going=not found.ended_ms))
+    steps = [_drawn_lane(scale, lane, found.began_ms) for lane in drawn]
     present = {span.phase for lane in drawn for span in lane.spans}
     return Picture(
         [DrawnLane("transaction", "log", whole, []), *steps],
         [phase.value for phase in Phase if phase in present],
         format_duration(max(times) - found.began_ms),
-        pen.scale.compressed,
+        scale.compressed,
     )
 
 
-class _Pen:
-    """Draws spans of time as bars in thousandths of the timeline's width."""
+def _drawn_lane(scale: Scale, lane: Lane, began_ms: int) -> DrawnLane:
+    bars = [_bar(scale, one.from_ms, one.to_ms, one.phase, going=one.going) for one in lane.spans]
+    marks = [
+        Bar(scale.column(at), _BAR_MIN, "parked", f"parked after {format_duration(at - began_ms)}")
+        for at in lane.parked_ms
+    ]
+    return DrawnLane(lane.step, lane.service, bars, marks)
 
-    def __init__(self, began_ms: int, scale: Scale) -> None:
-        self._began_ms, self.scale = began_ms, scale
 
-    def bar(self, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:
-        x, end = (self.scale.column(max(at_ms, self._began_ms)) for at_ms in (from_ms, to_ms))
-        title = f"{kind} {format_duration(max(to_ms - from_ms, 0))}{' so far' if going else ''}"
-        return Bar(x, max(end - x, _BAR_MIN), f"{kind} going" if going else kind, title)
-
-    def bars(self, lane: Lane) -> list[Bar]:
-        return [
-            self.bar(span.from_ms, span.to_ms, span.phase.value, going=span.going)
-            for span in lane.spans
-        ]
-
-    def marks(self, lane: Lane) -> list[Bar]:
-        return [
-            Bar(
-                self.scale.column(max(at_ms, self._began_ms)),
-                _BAR_MIN,
-                "parked",
-                f"parked after {format_duration(max(at_ms - self._began_ms, 0))}",
-            )
-            for at_ms in lane.parked_ms
-        ]
+def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:
+    x, end = scale.column(from_ms), scale.column(to_ms)
+    title = f"{kind} {format_duration(max(to_ms - from_ms, 0))}{' so far' if going else ''}"
+    return Bar(x, max(end - x, _BAR_MIN), f"{kind} going" if going else str(kind), title)
 
 
 def axis_end(value: float) -> float:
-    """The lowest of 1, 2, 4, 5, 8, 10 times a power of ten that is at least a value."""
+    """Round up to 1, 2, 4, 5, 8 or 10 times a power of ten."""
     if value <= 0:
         return 1.0
     power: float = 10.0 ** math.floor(math.log10(value))

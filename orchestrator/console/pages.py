@@ -1,4 +1,4 @@
-"""The console's read-only pages, and the alerts on its overview."""
+"""The console's rendering, its read-only pages, and the alerts on its overview."""
 
 from __future__ import annotations
 
@@ -6,44 +6,39 @@ import json
 import re
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
-from starlette.responses import HTMLResponse, RedirectResponse
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.orchestrator.admin import health
+from raytx.orchestrator.admin.health import Observed
 from raytx.orchestrator.admin.number_text import (
     UNKNOWN,
     age,
     format_duration,
     local_time,
     number,
+    plural,
     size,
     zone_label,
     zone_of,
 )
+from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
 from raytx.orchestrator.console.charts import picture, plots
-from raytx.orchestrator.console.connection import ConnectionState
-from raytx.orchestrator.console.queries import LIMIT_MAX, PARKED_MAX, TEXT_LENGTH_MAX, filters_of
-from raytx.orchestrator.console.security import NAME_DEFAULT
+from raytx.orchestrator.console.connection import Connection, ConnectionState, ConnectionStatus
+from raytx.orchestrator.console.queries import LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
+from raytx.orchestrator.console.security import NAME_DEFAULT, Access
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from raytx.orchestrator.admin.health import Observed
-    from raytx.orchestrator.console.connection import Connection, ConnectionStatus
-    from raytx.orchestrator.console.queries import Queries
-    from raytx.orchestrator.console.security import Access
 
 # The browser's time zone, stored by the pages' script
 ZONE_COOKIE = "raytx_zone"
@@ -73,12 +68,7 @@ _NUMBERS = re.compile(r"\d+")
 
 
 class Site:
-    """What all pages share.
-
-    Attributes:
-        guard: the ASGI application.
-        first_seen: when each alert was first seen.
-    """
+    """The state that all pages share."""
 
     def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
         self.queries, self.connection, self.access = queries, connection, access
@@ -86,21 +76,19 @@ class Site:
 
     @property
     def can_act(self) -> bool:
-        """Whether operator actions are possible now."""
         return self.connection.status.state is ConnectionState.ATTACHED
 
     def now_ms(self) -> int:
-        """Unix time, ms."""
         return time.time_ns() // 1_000_000
 
     def zone_name(self, request: Request) -> str:
-        """The browser's time zone; UTC if it has not sent one, or this machine does not know it."""
+        """Return the browser's time zone, or UTC if it is missing or unknown."""
         return str(getattr(zone_of(request.cookies.get(ZONE_COOKIE, "")), "key", "UTC"))
 
     def render(
         self, request: Request, template: str, status_code: int = 200, **context: Any
     ) -> Response:
-        """A page, or only the part that changes if the page's own script asks for it."""
+        """Render a page, or only its live part if the page's script is asking."""
         now_ms, zone_name = self.now_ms(), self.zone_name(request)
         zone = zone_of(zone_name)
         values = {
@@ -126,7 +114,6 @@ class Site:
 
 
 def overview(site: Site, request: Request) -> Response:
-    """What is wrong, what failed last, and how every saga is doing."""
     sample, window = site.connection.latest(), site.connection.window()
     statuses = sample.statuses if sample else []
     observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
@@ -147,7 +134,6 @@ def overview(site: Site, request: Request) -> Response:
 
 
 def search(site: Site, request: Request) -> Response:
-    """The transaction with an id or key, or a list if there are several."""
     text = request.query_params.get("text", "").strip()
     if not text:
         return RedirectResponse("/transactions", 303)
@@ -164,7 +150,6 @@ def search(site: Site, request: Request) -> Response:
 
 
 def transactions(site: Site, request: Request) -> Response:
-    """A page of the list, the newest first; the next one begins after the last id."""
     filters = filters_of(request.query_params)
     query = site.queries.with_known_names(filters.query(limit=filters.limit + 1))
     filters = filters._replace(
@@ -188,25 +173,24 @@ def transactions(site: Site, request: Request) -> Response:
 
 
 def transaction(site: Site, request: Request) -> Response:
-    """One transaction: why it failed, what can be done, and where its time went."""
-    found = site.queries.timeline(request.path_params["transaction"])
+    found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
     return site.render(
         request,
         "transaction.html",
         found=found,
-        tracebacks=site.queries.tracebacks(found),
+        tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
         picture=picture(found, site.now_ms()),
     )
 
 
 def parked(site: Site, request: Request) -> Response:
-    """The steps that need an operator."""
-    found, more = site.queries.parked()
-    return site.render(request, "parked.html", found=found, more=more, shown=PARKED_MAX)
+    found = site.queries.find(TransactionQuery(parked=True, limit=LIMIT_MAX + 1))
+    steps = [(one, step) for one in found[:LIMIT_MAX] for step in one.parked_steps]
+    more = len(found) > LIMIT_MAX
+    return site.render(request, "parked.html", found=steps, more=more, shown=LIMIT_MAX)
 
 
 def services(site: Site, request: Request) -> Response:
-    """The state of every service and saga."""
     sample, deployed = site.connection.latest(), site.queries.deployed()
     window = site.connection.window()
     return site.render(
@@ -221,7 +205,6 @@ def services(site: Site, request: Request) -> Response:
 
 
 def shards(site: Site, request: Request) -> Response:
-    """The state of the shards and the transaction log."""
     sample, window = site.connection.latest(), site.connection.window()
     statuses = [
         status
@@ -239,7 +222,6 @@ def shards(site: Site, request: Request) -> Response:
 
 
 def operator_actions(site: Site, request: Request) -> Response:
-    """What operators did, when and why."""
     return site.render(
         request,
         "acts.html",
@@ -252,7 +234,7 @@ def operator_actions(site: Site, request: Request) -> Response:
 def _headline(alerts: list[Alert]) -> str:
     problems = sum(one.severity != "info" for one in alerts)
     if problems:
-        return f"{problems} problem{'s' if problems > 1 else ''}"
+        return plural(problems, "problem")
     return "Connecting" if alerts else "No problems"
 
 
@@ -338,16 +320,10 @@ def _log_metrics(own: MetricsWindow) -> dict[str, str]:
 
 
 class Alert(NamedTuple):
-    """One problem.
+    """A problem on the overview.
 
-    Args:
-        name: identifies it from one look to the next.
-        severity: bad, warn or info.
-        problem: what is wrong.
-        remedy: what to do.
-        link: the page with the details, or "".
-        since_ms: Unix ms; 0 = unknown.
-        exact: whether it began at that time, or was first seen by this console.
+    `name` identifies it across refreshes. `since_ms` is its start if `exact`, and otherwise the
+    time when this console first saw it.
     """
 
     name: str
@@ -367,7 +343,7 @@ class FirstSeen:
         self._lock = threading.Lock()
 
     def dated(self, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
-        """The present alerts with their times, the worst first; all others are forgotten."""
+        """Add times to the current alerts, sort the worst first, and forget all others."""
         found = list(alerts)
         with self._lock:
             self._first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
@@ -381,13 +357,6 @@ class FirstSeen:
 
 
 def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> Iterator[Alert]:
-    """Everything that is wrong now.
-
-    Args:
-        connection: between console and deployment.
-        observed: the deployment; without actors if they cannot be asked.
-        data: the data directory, as a command names it.
-    """
     yield from _connection_alerts(connection, data)
     for rule in health.RULES:
         name = rule.__name__
@@ -404,35 +373,22 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
 
 
 def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:
-    if connection.state is ConnectionState.DOWN:
-        yield Alert(
-            "down",
-            "bad",
-            "The deployment is down. These pages are read-only.",
-            f"start it: `raytx up --data {data}`",
-            since_ms=connection.since_ms,
-            exact=False,
-        )
-    elif connection.state is ConnectionState.LOST:
-        yield Alert(
-            "lost",
-            "bad",
-            f"The deployment cannot be reached: {connection.reason}",
-            f"check it with `raytx status --data {data}`; the console keeps trying to connect",
-            since_ms=connection.since_ms,
-        )
-    elif connection.state is ConnectionState.STARTING:
-        yield Alert(
-            "starting",
-            "info",
-            f"Not connected yet: {connection.reason}",
-            "wait a few seconds",
-            since_ms=connection.since_ms,
-        )
+    state, since_ms, reason = connection
+    if state is ConnectionState.DOWN:
+        problem = "The deployment is down. These pages are read-only."
+        remedy = f"start it: `raytx up --data {data}`"
+        yield Alert(state, "bad", problem, remedy, since_ms=since_ms, exact=False)
+    elif state is ConnectionState.LOST:
+        problem = f"The deployment cannot be reached: {reason}"
+        remedy = f"check it with `raytx status --data {data}`; the console keeps trying to connect"
+        yield Alert(state, "bad", problem, remedy, since_ms=since_ms)
+    elif state is ConnectionState.STARTING:
+        problem = f"Not connected yet: {reason}"
+        yield Alert(state, "info", problem, "wait a few seconds", since_ms=since_ms)
 
 
 def _began_ms(rule: str, what: str, observed: Observed) -> int:
-    """When a problem began, if that is stored; otherwise 0."""
+    """Return the time at which a problem began, or 0 if that is not stored."""
     if rule == "breakers":
         report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
         return int(report.get("since_ms") or 0)
@@ -442,7 +398,7 @@ def _began_ms(rule: str, what: str, observed: Observed) -> int:
 
 
 def code_marked(text: str) -> Markup:
-    """A sentence that starts with a capital; text between backticks becomes code."""
+    """Capitalise a sentence and render text between backticks as code."""
     parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if index % 2 else part
@@ -474,6 +430,6 @@ def _templates() -> Environment:
 
 
 def remedy_of(code: str) -> str:
-    """What to do about an error code of raytx; "" for the codes of an app."""
+    """Return the remedy for one of raytx's error codes, or "" for an app's code."""
     entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
     return f"{entry.remedy}." if entry else ""

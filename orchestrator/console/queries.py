@@ -1,24 +1,26 @@
-"""Reads the log and the ledgers for the console's pages, with the deployment up or down."""
+"""Reads the log for the console's pages, whether or not the deployment is running."""
 
 from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
 
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
-from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
 from raytx.orchestrator.core.ids import is_id
+from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
@@ -26,16 +28,6 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.typed_times import parse_moment
 from raytx.orchestrator.values.redaction import redact
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from raytx.orchestrator.admin.timeline import Timeline
-    from raytx.orchestrator.core.records import Pause
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.storage.log_rows import StoredAct
-    from raytx.orchestrator.telemetry.event_log import Traceback
-
-PARKED_MAX = 200
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200
 TEXT_LENGTH_MAX = 256
@@ -53,21 +45,8 @@ _TEXTS = ("state", "saga", "code", "service", "key", "since", "until", "zone")
 _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
-class ParkedStep(NamedTuple):
-    """A step that needs an operator, with its transaction; texts are redacted."""
-
-    transaction: str
-    saga: str
-    state: str
-    business_key: str
-    step: str
-    code: str
-    message: str
-    at_ms: int
-
-
 class Brief(NamedTuple):
-    """A transaction in one line; `parked` has the names of its parked steps."""
+    """A one-line view of a transaction; `parked` names its parked steps."""
 
     transaction: str
     saga: str
@@ -78,15 +57,13 @@ class Brief(NamedTuple):
 
 
 class Deployed(NamedTuple):
-    """The versions of every saga of the app, and its services."""
+    """The app's sagas with their versions, and its services."""
 
     sagas: dict[str, list[int]]
     services: list[str]
 
 
 class LogFacts(NamedTuple):
-    """Totals of the transaction log."""
-
     records: int
     open: int
     watermark_ms: int
@@ -94,23 +71,13 @@ class LogFacts(NamedTuple):
 
 
 class Queries:
-    """Reads transaction log and ledgers; every method sees a consistent snapshot.
-
-    Args:
-        place: of the deployment.
-        app_path: import path of its app.
-    """
+    """Reads the log; each method sees a consistent snapshot and redacts summaries."""
 
     def __init__(self, place: Place, app_path: str) -> None:
         self.place, self._app_path, self._app_run = place, app_path, ""
 
     @cached_property
     def app(self) -> App:
-        """Services and sagas.
-
-        Raises:
-            DefiniteError: E_CONFIG: the app cannot be imported.
-        """
         record = self.place.record()
         if record is not None:
             sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
@@ -125,7 +92,7 @@ class Queries:
         return record is not None and record.run != self._app_run
 
     def deployed(self) -> Deployed:
-        """Names of sagas and services; without the sagas if the app cannot be imported."""
+        """Return the app's names; the sagas are missing if the app cannot be imported."""
         try:
             app = self.app
         except DefiniteError:
@@ -140,12 +107,7 @@ class Queries:
         )
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
-        """The newest transactions that match, redacted.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, E_STORE_REFUSED.
-        """
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return [_redacted(one) for one in log.find(query)]
 
     def actions_for(self, filters: Filters) -> list[str]:
@@ -162,7 +124,6 @@ class Queries:
         return [one.transaction for one in self.find(query)]
 
     def failures(self, limit: int) -> list[TransactionSummary]:
-        """The newest transactions that were aborted or have a parked step, redacted."""
         queries = (
             TransactionQuery(state="aborted", limit=limit),
             TransactionQuery(state="aborting", limit=limit),
@@ -172,17 +133,11 @@ class Queries:
         return [found[transaction] for transaction in sorted(found, reverse=True)[:limit]]
 
     def search(self, text: str) -> list[str]:
-        """Ids of the transactions with an id, its beginning, or a key; the newest first."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return log.named(text)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
-        """A query with the names of saga and service in the letter case of the app.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT: there is no such saga or service.
-        """
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return correct_names(
                 query,
                 log,
@@ -190,54 +145,19 @@ class Queries:
             )
 
     def unknown_code_hint(self, code: str) -> str:
-        """If no transaction has a code: which codes there are; otherwise ""."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return unknown_code_hint(code, log)
 
-    def timeline(self, transaction: str) -> Timeline:
-        """One transaction with its steps and events, redacted.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, E_UNKNOWN, E_STORE_REFUSED.
-        """
-        return timeline(self.place.path, self.app, transaction)
-
-    def tracebacks(self, found: Timeline) -> list[Traceback]:
-        """The last traceback of every step that raised, unless the transaction has committed."""
-        return tracebacks_of(found, self.place.path / "logs")
-
-    def parked(self) -> tuple[list[ParkedStep], bool]:
-        """The parked steps of the newest transactions, and whether there are more."""
-        found = self.find(TransactionQuery(parked=True, limit=PARKED_MAX + 1))
-        steps = [
-            ParkedStep(
-                one.transaction,
-                one.saga,
-                one.state,
-                one.business_key,
-                parked.step,
-                parked.code,
-                parked.message,
-                parked.at_ms,
-            )
-            for one in found[:PARKED_MAX]
-            for parked in one.parked_steps
-        ]
-        return steps, len(found) > PARKED_MAX
-
     def operator_actions(self, limit: int) -> list[StoredAct]:
-        """What operators did, the newest first."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return log.acts(limit=limit)
 
     def pauses(self) -> list[Pause]:
-        """What is paused, by whom and why."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return log.pauses().paused
 
     def briefs(self, transactions: Sequence[str]) -> dict[str, Brief]:
-        """These transactions by id, without those that the log does not have."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             found = log.load([], transactions)
         return {
             one.begun.transaction: Brief(
@@ -252,28 +172,25 @@ class Queries:
         }
 
     def log_facts(self) -> LogFacts:
-        """Totals of the transaction log; cheap however long it is."""
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return LogFacts(log.last_record, log.open_count(), log.watermark_ms, log.epochs())
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
-        """The deployment for the health rules.
-
-        Args:
-            actors: their statuses; none if they cannot be asked.
-        """
         record = self.place.record()
         if record is not None:
             return observe(self.place, record, actors)
         # Files that no deployment has served yet
         now_ms = time.time_ns() // 1_000_000
-        with closing(LogReader(self.place.read_log())) as log:
+        with self._log() as log:
             return Observed(
                 actors=actors,
                 backlog=log.backlog(now_ms),
                 now_ms=now_ms,
                 losses=self.place.losses(),
             )
+
+    def _log(self) -> closing[LogReader]:
+        return closing(LogReader(self.place.read_log()))
 
 
 def _redacted(one: TransactionSummary) -> TransactionSummary:
@@ -282,7 +199,7 @@ def _redacted(one: TransactionSummary) -> TransactionSummary:
 
 
 class Filters(NamedTuple):
-    """The filters as text; an empty one does not restrict."""
+    """The filters as typed; an empty one matches everything."""
 
     state: str = ""
     saga: str = ""
@@ -300,11 +217,6 @@ class Filters(NamedTuple):
     limit: int = LIMIT_DEFAULT
 
     def query(self, limit: int) -> TransactionQuery:
-        """The query for the transaction log, with another limit.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field.
-        """
         return TransactionQuery(
             state=self.state or None,
             saga=self.saga or None,
@@ -319,7 +231,7 @@ class Filters(NamedTuple):
         )
 
     def address(self, after: str) -> str:
-        """The query string of the page that begins after a transaction."""
+        """Return the query string of the page that starts after a transaction."""
         values = self._replace(after=after)._asdict()
         if values["limit"] == LIMIT_DEFAULT:
             del values["limit"]
@@ -327,16 +239,10 @@ class Filters(NamedTuple):
 
     @property
     def restrict(self) -> bool:
-        """Whether any filter is set."""
         return any(self._replace(zone="", after="", limit=0))
 
 
 def filters_of(values: Mapping[str, str]) -> Filters:
-    """The filters in the fields of an address.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the field.
-    """
     texts = {name: values.get(name, "").strip() for name in _TEXTS}
     for name, text in texts.items():
         if len(text) > TEXT_LENGTH_MAX:
@@ -344,13 +250,13 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     after, parked = values.get("after", ""), values.get("parked", "")
     limit = values.get("limit", "") or str(LIMIT_DEFAULT)
     if after and not is_id(after):
-        raise _invalid("after: write the id of a transaction, 32 hexadecimal digits")
+        raise _invalid("after: enter the id of a transaction, 32 hexadecimal digits")
     if parked not in ("", "yes", "no"):
-        raise _invalid("parked: write yes or no")
+        raise _invalid("parked: enter yes or no")
     if not (
         limit.isdecimal() and len(limit) <= len(str(LIMIT_MAX)) and 1 <= int(limit) <= LIMIT_MAX
     ):
-        raise _invalid(f"limit: write a number from 1 to {LIMIT_MAX}")
+        raise _invalid(f"limit: enter a number from 1 to {LIMIT_MAX}")
     texts["state"] = texts["state"].lower()
     return Filters(**texts, parked=parked, after=after, limit=int(limit))
 

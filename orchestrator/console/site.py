@@ -1,29 +1,25 @@
-"""The console as a web application: routes, rendering, and the pages for errors."""
+"""The console as a web application: its routes and error pages."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
 
 from raytx.orchestrator.console.actions import ActionPages
+from raytx.orchestrator.console.connection import Connection
 from raytx.orchestrator.console.pages import ROUTES, Site, remedy_of
-from raytx.orchestrator.console.security import WRONG_HOST, Guard, RequestRefused
+from raytx.orchestrator.console.queries import Queries
+from raytx.orchestrator.console.security import WRONG_HOST, Access, Guard, RequestRefused
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.types import ASGIApp
-
-    from raytx.orchestrator.console.connection import Connection
-    from raytx.orchestrator.console.queries import Queries
-    from raytx.orchestrator.console.security import Access
 
 _STATUS_OF = {
     ErrorCode.UNKNOWN: 404,
@@ -77,7 +73,7 @@ def _raytx_error(site: Site, request: Request, error: RaytxError) -> Response:
 
 
 def _http_error(site: Site, request: Request, error: HTTPException) -> Response:
-    problems = {404: "There is no such page.", 405: "This address does not support that."}
+    problems = {404: "There is no such page.", 405: "This address does not support that method."}
     response = _problem(
         site,
         request,

@@ -1,8 +1,7 @@
-"""The event log: one JSON line per event in `DIR/logs/<role>-<pid>.jsonl`, and one for stderr.
+"""The event log: one JSON line per event in `DIR/logs/<role>-<pid>.jsonl`, and one on stderr.
 
-It is for the processes of raytx (actors, supervisor, command line), which configure it when they
-start, never at import. An event below the configured level costs one comparison. All text passes
-through `redact`, so that card tokens and other secrets are not written.
+Each raytx process configures it at startup, never at import. An event below the configured level
+costs one comparison. All text passes through `redact`, so that secrets are not written.
 """
 
 from __future__ import annotations
@@ -11,8 +10,10 @@ import contextlib
 import os
 import re
 import sys
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import psutil
@@ -21,9 +22,6 @@ from loguru import logger
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
     from loguru import Record
 
     from raytx.orchestrator.core.settings import LogLevel
@@ -35,27 +33,89 @@ FILE_READ_BYTES_MAX = 16 * 1024 * 1024
 READ_BYTES_MAX = 64 * 1024 * 1024
 _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
 _OFF = 100
-# Fields of every line; another field of the same name gets a "_" at its end.
-_FIXED = frozenset(
-    {
-        "time",
-        "level",
-        "role",
-        "pid",
-        "event",
-        "transaction",
-        "service",
-        "step",
-        "status",
-        "attempt",
-        "code",
-    }
-)
+# The fields of every line. Another field with one of these names gets a trailing underscore.
+_DEFAULTS = {"transaction": "", "service": "", "step": "", "status": "", "attempt": 0, "code": ""}
+_FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
+
+
+# Every event, under its highest level. The manual's list is generated from this.
+EVENTS: Final = {
+    "CRITICAL": {
+        "unknown_to_log": "a service holds a step that the log does not know; stop the "
+        "deployment and investigate",
+        "fenced_by_foreign_epoch": "a service has seen an epoch that the log never issued; stop "
+        "the deployment and investigate",
+        "history_cut": "PostgreSQL lost confirmed commits in a failover or restore",
+        "stuck": "a process made no progress for `stuck_after_ms`, and restarts",
+        "crashed": "a shard or the log restarts after an unexpected exception",
+    },
+    "ERROR": {
+        "parked": "a step needs an operator",
+        "quarantined": "a step or query has crashed or hung its service repeatedly, and is refused",
+        "violation": "a message contradicts the ledger",
+        "refused": "an actor cannot serve because its database was refused",
+        "store_refused": "a database is missing, damaged or an older copy",
+        "store_unavailable": "a database is temporarily unavailable",
+        "disk_full": "new transactions are rejected until the disk has space",
+        "builder_failed": "a request builder raised an exception",
+        "handler_failed": "a service's code raised an exception",
+        "unknown_step": "a shard received a reply for an unknown step",
+        "call_failed": "an actor's method raised an exception",
+        "connection_broken": "an answer could not be read",
+        "tracing_failed": "a process stopped tracing because its provider or exporter failed",
+        "client_failed": "a client failed internally; its callers get `E_UNREACHABLE`",
+        "actor_moved": "an actor moved to a node that can reach the database",
+        "actor_replaced": "the supervisor replaced an actor that Ray did not restart",
+        "head_lost": "Ray's GCS or raylet exited, so the deployment restarts",
+        "start_failed": "a deployment did not start",
+        "fatal": "a process exits because of a disk or database error",
+    },
+    "WARNING": {
+        "paused": "an operator has paused a saga or a service",
+        "resumed": "an operator has ended a pause",
+        "breaker_opened": "a service is unresponsive, so transactions that need it are rejected",
+        "provider_breaker_opened": "a service's provider is unresponsive, so transactions that "
+        "need it abort",
+        "no_quarantine": "a service cannot create the file in which it notes the running handler",
+        "service_lost": "a call to a service failed",
+        "in_doubt": "prepared steps have had no decision for `in_doubt_after_ms`",
+        "owner_unreachable": "a service cannot reach a shard to ask for a decision",
+        "superseded": "a process exits because another has taken over",
+        "ask_failed": "an external call failed",
+        "reload_failed": "the new code failed to start, so the old code keeps running",
+        "dashboard_failed": "Ray's dashboard did not start; nothing else depends on it",
+        "purge_failed": "old rows could not be deleted",
+        "metrics_failed": "metrics could not be sent to Ray; logged once",
+        "checkpoint_held": "a long-running reader is making a write-ahead log grow",
+        "exposed": "Ray's authentication is off, and other machines can reach it",
+        "indirect": "calls to an actor temporarily go through Ray",
+        "not_listening": "an actor temporarily accepts no connections",
+        "connection_refused": "an invalid connection was closed; logged for the 1st, 10th, "
+        "100th, ... per reason",
+    },
+    "INFO": {
+        "draining": "a shard has started to drain",
+        "breaker_closed": "a service is responding again",
+        "provider_breaker_closed": "a service's provider is responding again",
+        "migrated": "a database from an older release was migrated",
+        "room_again": "the disk has space again",
+        "serving": "a process is ready",
+        "reloading": "the deployment is restarting with new code",
+        "recovered": "a shard has recovered its open transactions",
+        "partitions_taken": "a shard owns partitions under a new epoch",
+        "aborted": "a transaction was aborted",
+        "stopped": "a deployment has stopped",
+    },
+    "DEBUG": {
+        "step": "a service replied",
+        "outcome": "an outcome was returned to a caller",
+        "retry": "a step is being retried",
+        "attempt_timeout": "an attempt timed out",
+    },
+}
 
 
 class _Sinks:
-    """Where this process writes its events; replaced by `configure_logging`."""
-
     # The lowest level that is written; none before the process has been configured.
     threshold = _OFF
     role = ""
@@ -65,24 +125,11 @@ class _Sinks:
 def configure_logging(
     role: str, data_dir: Path | None, level: LogLevel, *, stderr: bool = True
 ) -> None:
-    """Write this process's events to its file and to stderr; a second call replaces the first.
+    """Send this process's events to stderr and, given a `data_dir`, to its file (mode 0600).
 
-    Args:
-        role: the process: "log", "shard-0", a service's name, "keeper", "client".
-        data_dir: the file is `data_dir/logs/<role>-<pid>.jsonl` (0600, 50 MB, 5 files kept); None =
-            no file.
-        level: events below it are dropped; OFF drops all.
-        stderr: whether to write a readable line per event to stderr too.
-
-    Raises:
-        OSError: the file cannot be created (definite).
+    A second call replaces the first. Raises OSError if the file cannot be created.
     """
-    # 0 is loguru's own handler for stderr.
-    for handler in (*_Sinks.handlers, 0):
-        try:
-            logger.remove(handler)
-        except ValueError:
-            continue
+    _remove_handlers()
     handlers = []
     on = level.value in _LEVELS
     if on and stderr:
@@ -98,20 +145,17 @@ def configure_logging(
 
 
 def redact_user_lines() -> None:
-    """For the command line: write redacted lines of user code to stderr, and no events.
+    """Write redacted log lines of user code to stderr, but no events.
 
-    A service's handlers run in the command's process when it judges a load or tests a saga, and may
-    log through loguru.
+    Commands such as `raytx test` run handlers in their own process, and handlers may use loguru.
     """
-    for handler in (*_Sinks.handlers, 0):
-        with contextlib.suppress(ValueError):
-            logger.remove(handler)
+    _remove_handlers()
     handler = logger.add(_to_stderr, level="INFO", format=_as_text, backtrace=False, diagnose=False)
     _Sinks.role, _Sinks.handlers = "client", (handler,)
 
 
 def debug_enabled() -> bool:
-    """Whether DEBUG events are written; check it before gathering their fields."""
+    """Return whether DEBUG events are written; check this before computing their fields."""
     return _Sinks.threshold <= _LEVELS["DEBUG"]
 
 
@@ -127,19 +171,9 @@ def log_event(
     code: str = "",
     **fields: Any,
 ) -> None:
-    """Write one event, such as `log_event("aborted", transaction=id, code="E_TIMEOUT")`.
+    """Write one of the `EVENTS`, such as `log_event("aborted", transaction=id, code=code)`.
 
-    Args:
-        event: what happened, in snake_case; see `event_names.py`.
-        level: DEBUG, INFO, WARNING, ERROR or CRITICAL.
-        transaction: its id.
-        service: the participant's name.
-        step: the step's name.
-        status: a state or an answer.
-        attempt: from 1.
-        code: an error or refusal code.
-        fields: anything else that fits JSON, with the unit of a time in its name; `message` is for
-            people.
+    Extra `fields` must be JSON-serialisable. By convention, `message` holds text for people.
     """
     if _LEVELS[level] < _Sinks.threshold:
         return
@@ -159,21 +193,19 @@ def log_event(
     logger.opt(depth=1).bind(raytx={**known, **extra}).log(level, event)
 
 
+def _remove_handlers() -> None:
+    # Handler 0 is loguru's default, which writes to stderr.
+    for handler in (*_Sinks.handlers, 0):
+        with contextlib.suppress(ValueError):
+            logger.remove(handler)
+
+
 def _fields_of(record: Record) -> dict[str, Any]:
-    """An event's fields; a line that user code wrote through loguru becomes the event "log"."""
+    """Return an event's fields; a line logged by user code becomes the event "log"."""
     own = record["extra"].get("raytx")
     if isinstance(own, dict):
         return own
-    fields = {
-        "event": "log",
-        "transaction": "",
-        "service": "",
-        "step": "",
-        "status": "",
-        "attempt": 0,
-        "code": "",
-        "message": redact(record["message"]),
-    }
+    fields = {"event": "log", **_DEFAULTS, "message": redact(record["message"])}
     failure = record["exception"]
     if failure is not None and failure.type is not None:
         fields["error"] = redact(f"{failure.type.__name__}: {failure.value}")
@@ -235,7 +267,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _drop_old(role: str, directory: Path) -> None:
-    """Delete the oldest files of a role's ended processes: every restart begins a new file."""
+    """Delete the oldest files of a role's exited processes; every restart starts a new file."""
     own = re.compile(rf"{re.escape(role)}-(\d+)(?:\..+)?\.jsonl")
     old = []
     for path in directory.iterdir():
@@ -247,7 +279,7 @@ def _drop_old(role: str, directory: Path) -> None:
 
 
 def iso(at_ms: int) -> str:
-    """Format a time (Unix ms) in UTC; 0 becomes an empty text."""
+    """Format Unix ms as ISO 8601 in UTC; 0 becomes ""."""
     if not at_ms:
         return ""
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
@@ -263,7 +295,7 @@ class Traceback(NamedTuple):
 
     @property
     def error(self) -> str:
-        """Type and message of the exception: the first line after the last source line."""
+        """The exception's type and message: the first line after the last source line."""
         lines = self.text.splitlines()
         source = [number for number, line in enumerate(lines) if line.startswith("  ")]
         rest = lines[source[-1] + 1 :] if source else lines
@@ -279,13 +311,7 @@ class _Event(msgspec.Struct):
 
 
 def newest_tracebacks(logs: Path, transaction: str, began_ms: int) -> list[Traceback]:
-    """The newest traceback of every step that raised; none if the logs have been deleted.
-
-    Args:
-        logs: the directory of the event logs.
-        transaction: its id.
-        began_ms: when it began, Unix ms: older files are skipped.
-    """
+    """Return the newest traceback of each step, skipping files older than `began_ms`."""
     newest: dict[str, Traceback] = {}
     for one in _tracebacks(logs, transaction, began_ms):
         newest[one.step] = max(one, newest.get(one.step, one), key=lambda found: found.at_ms)
@@ -317,7 +343,7 @@ def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:
 
 
 def _file_ends(logs: Path, began_ms: int) -> Iterator[bytes]:
-    """The ends of the files that were written since a time, the newest file first."""
+    """Yield the end of each file written since `began_ms`, the newest first."""
     files = []
     for path in logs.glob("*.jsonl"):
         try:

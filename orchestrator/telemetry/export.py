@@ -1,18 +1,19 @@
-"""Export an actor's metrics to Ray at intervals, and so to Prometheus, which reads Ray's agents.
+"""Exports an actor's metrics to Ray's agent at intervals, where Prometheus scrapes them.
 
-A histogram is exported as counters: one per bucket with its bound as the label `le`, `_sum` and
-`_count`, which `histogram_quantile` reads as usual. (Ray's own Histogram takes one call per value
-in the actor, and its agent records them one by one again.)
+A histogram is exported as counters (one per bucket with the label `le`, plus `_sum` and `_count`),
+which `histogram_quantile` reads as usual. Ray's own Histogram would cost one call per value, both
+in the actor and in the agent.
 
-Counters are raised by the difference since the last export, because Ray's agent keeps their totals
-when an actor is restarted.
+Counters are incremented by the change since the last export, because Ray's agent keeps their totals
+when an actor restarts.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metric_names import (
@@ -27,9 +28,6 @@ from raytx.orchestrator.telemetry.metric_names import (
     described,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
 # So many series are exported before the event loop runs other work.
 SERIES_AT_ONCE = 32
 # Of a histogram's buckets every second one is exported: each is a series in Ray's agent.
@@ -40,15 +38,9 @@ Labels = dict[str, str]
 async def export(
     actor: str, namespace: str, gather: Callable[[], dict[str, Any]], every_ms: int
 ) -> None:
-    """Export an actor's metrics to Ray for as long as it lives.
+    """Export an actor's metrics forever; return at once if `every_ms` is 0 or Ray is absent.
 
-    It returns at once where the export is switched off, or in a process without Ray.
-
-    Args:
-        actor: its name.
-        namespace: of the actor. (Ray's runtime context has the job's instead.)
-        gather: returns its metrics.
-        every_ms: how often; 0 = never.
+    The actor's `namespace` is passed in because Ray's runtime context has the job's instead.
     """
     # Not imported here, since that takes a second: an actor has imported it.
     ray = sys.modules.get("ray")
@@ -60,21 +52,14 @@ async def export(
 
 
 class Exporter:
-    """Exports what has changed since the last time; for the actor's event loop.
+    """Exports the changes since the last export; runs on the actor's event loop."""
 
-    Args:
-        labels: of every series: the deployment and the actor.
-        gather: returns the actor's metrics, see `raytx.orchestrator.telemetry.metrics`.
-        sink: where they are exported to.
-    """
-
-    def __init__(self, labels: Labels, gather: Callable[[], dict[str, Any]], sink: Sink) -> None:
+    def __init__(self, labels: Labels, gather: Callable[[], dict[str, Any]], sink: RaySink) -> None:
         self._labels, self._gather, self._sink = labels, gather, sink
         # The total of each counter when it was last exported.
         self._exported: dict[tuple[str, ...], float] = {}
 
     async def run(self, every_ms: int) -> None:
-        """Export for ever, every `every_ms`; only the first failure is logged."""
         is_logged = False
         while True:
             await asyncio.sleep(every_ms / 1_000)
@@ -90,7 +75,6 @@ class Exporter:
                 is_logged = True
 
     async def flush(self) -> None:
-        """Export once, a few series at a time."""
         for number, (name, labels, amount, rises) in enumerate(
             samples(self._gather()["metrics"]), start=1
         ):
@@ -111,10 +95,7 @@ class Exporter:
 
 
 def samples(metrics: dict[str, list[dict[str, Any]]]) -> Iterator[tuple[str, Labels, float, bool]]:
-    """Convert metrics to samples: name, labels, value, and whether it is a counter.
-
-    The name has the prefix of raytx, but not Ray's prefix and suffix.
-    """
+    """Yield (name, labels, value, is a counter); names lack Ray's prefix and suffix."""
     for name, found in metrics.items():
         metric = METRICS[name]
         for series in found:
@@ -125,40 +106,26 @@ def samples(metrics: dict[str, list[dict[str, Any]]]) -> Iterator[tuple[str, Lab
                 yield PREFIX + name, labels, series["value"], metric.type is Type.COUNTER
 
 
-class Sink(Protocol):
-    """Where metrics are exported to."""
-
-    def add(self, name: str, labels: Labels, amount: float) -> None:
-        """Raise a counter."""
-
-    def set(self, name: str, labels: Labels, value: float) -> None:
-        """Set a gauge."""
-
-
 class RaySink:
-    """Exports to Ray's metrics, from a worker process of Ray; creates each metric at first use."""
+    """Passes samples to Ray's metrics API, creating each metric when it is first used."""
 
     def __init__(self) -> None:
-        # Commands import this module too, and need not wait for Ray's import
-        from ray.util.metrics import Counter, Gauge  # noqa: PLC0415
-
-        self._new_counter, self._new_gauge = Counter, Gauge
-        self._counters: dict[str, Any] = {}
-        self._gauges: dict[str, Any] = {}
+        self._metrics: dict[str, Any] = {}
 
     def add(self, name: str, labels: Labels, amount: float) -> None:
-        """Raise a counter."""
-        counter = self._counters.get(name)
-        if counter is None:
-            counter = self._counters[name] = self._new_counter(name, *_described(name))
-        counter.inc(amount, labels)
+        self._metric("Counter", name).inc(amount, labels)
 
     def set(self, name: str, labels: Labels, value: float) -> None:
-        """Set a gauge."""
-        gauge = self._gauges.get(name)
-        if gauge is None:
-            gauge = self._gauges[name] = self._new_gauge(name, *_described(name))
-        gauge.set(value, labels)
+        self._metric("Gauge", name).set(value, labels)
+
+    def _metric(self, kind: str, name: str) -> Any:
+        if name not in self._metrics:
+            # Commands import this module too, and should not wait for Ray's import.
+            from ray.util import metrics  # noqa: PLC0415
+
+            about, labels = described(name.removeprefix(PREFIX))
+            self._metrics[name] = getattr(metrics, kind)(name, about, (*labels, ACTOR, DEPLOYMENT))
+        return self._metrics[name]
 
 
 def _histogram(
@@ -174,9 +141,3 @@ def _histogram(
             yield f"{base}_bucket", {**labels, BUCKET_LABEL: str(bound)}, below, True
     yield f"{base}_sum", labels, series["sum"], True
     yield f"{base}_count", dict(labels), series["count"], True
-
-
-def _described(name: str) -> tuple[str, tuple[str, ...]]:
-    """A metric's description and labels."""
-    about, labels = described(name.removeprefix(PREFIX))
-    return about, (*labels, ACTOR, DEPLOYMENT)
