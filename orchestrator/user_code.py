@@ -9,12 +9,13 @@ import decimal
 import inspect
 import sysconfig
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
@@ -24,10 +25,6 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from raytx.orchestrator.values.value_types import Secret
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from types import FrameType
 
 # How much of an exception's text is shown: file and line still fit into a message of 1,000
 # characters

@@ -9,8 +9,9 @@ import contextlib
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -29,18 +30,13 @@ from raytx.orchestrator.deploy.record import (
 )
 from raytx.orchestrator.deploy.start_stop import bring_up
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.rpc.framing import encode
+from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import Call
 from raytx.orchestrator.runtime.app import App, load_app, same_app
+from raytx.orchestrator.runtime.input_shape import Shape
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from raytx.orchestrator.rpc.framing import Payload
-    from raytx.orchestrator.runtime.input_shape import Shape
 
 # How long an embedded deployment takes to end, once no program uses it
 END_S_MAX = 40.0

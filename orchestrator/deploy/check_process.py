@@ -10,14 +10,15 @@ import os
 import signal
 import sys
 import tempfile
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
-from raytx.orchestrator.deploy.code_copy import entries_of, fetch_code, start_importer
+from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code, start_importer
 from raytx.orchestrator.deploy.deploy_check import (
     NextRequests,
     check_app,
@@ -31,13 +32,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.import_path import code_path
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import directory_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from raytx.orchestrator.deploy.code_copy import DeployedCode
-    from raytx.orchestrator.storage.place import Definitions, Place
+from raytx.orchestrator.storage.place import Definitions, Place, directory_errors
 
 # How long the app's code may take for one transaction
 TRANSACTION_S_MAX: Final = 5.0

@@ -21,9 +21,11 @@ import subprocess
 import sys
 import tempfile
 import zipfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from types import ModuleType
+from typing import BinaryIO
 
 import msgspec
 
@@ -31,11 +33,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.import_path import CODE_MANIFEST, CODE_PATH, code_path, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place, directory_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from types import ModuleType
-
 
 # Size of one copy; code is copied first, then the smallest data files
 BYTES_MAX = 64 << 20

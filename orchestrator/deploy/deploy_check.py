@@ -18,39 +18,32 @@ import hashlib
 import inspect
 import sys
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from types import ModuleType
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 from pydantic import BaseModel, ValidationError
 
+from raytx.actors.runtime.ledger import Row
+from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.store import row_of
 from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.records import Decision
-from raytx.orchestrator.core.saga import BuilderError, Context
+from raytx.orchestrator.core.records import Decision, StoredTransaction
+from raytx.orchestrator.core.saga import BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import load_stored
-from raytx.orchestrator.storage.place import Definitions, SagaDefinition, StepDefinition
+from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
 from raytx.orchestrator.storage.sql_tables import UNSETTLED
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, StoreError
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, Snapshot, StoreError
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from types import ModuleType
-
-    from raytx.actors.runtime.ledger import Row
-    from raytx.actors.runtime.operation import BoundService, Operation
-    from raytx.orchestrator.core.records import StoredTransaction
-    from raytx.orchestrator.core.saga import Saga, Step
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition
-    from raytx.orchestrator.storage.tables import Snapshot
 
 # Transactions that are read at once; an input may have 4 MiB
 CHUNK_SIZE: Final = 200

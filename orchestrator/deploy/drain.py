@@ -11,18 +11,19 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.rpc.transport import shard_actor
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.transaction_log.queries import LEFT_MAX, TransactionQuery, how_many
+from raytx.orchestrator.transaction_log.queries import (
+    LEFT_MAX,
+    TransactionQuery,
+    TransactionSummary,
+    how_many,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.deploy.attachment import Deployment
-    from raytx.orchestrator.transaction_log.queries import TransactionSummary
 
 LEASE_MS = 30_000
 ANSWER_S_MAX = 3.0

@@ -8,7 +8,8 @@ import os
 import socket
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import msgspec
 
@@ -31,13 +32,8 @@ from raytx.orchestrator.rpc.framing import (
 from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, Call
 from raytx.orchestrator.rpc.server import is_same_user
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, call_until_answered
-from raytx.orchestrator.storage.place import Address, Place
+from raytx.orchestrator.storage.place import Address, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from raytx.orchestrator.storage.place import DeploymentRecord
 
 # Between attempts to reconnect to an embedded deployment that restarts
 REJOIN_S = 0.2

@@ -6,18 +6,13 @@ import contextlib
 import os
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import psutil
 
 from raytx.orchestrator.deploy.supervisor.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.place import Place, stopped
-from raytx.orchestrator.storage.processes import end_all, identify, this_process
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.storage.place import DeploymentRecord
-    from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
+from raytx.orchestrator.storage.processes import ProcessId, end_all, identify, this_process
 
 # Ray's log of a driver: connected, but not started by the head
 _DRIVER_LOG = "python-core-driver-"

@@ -5,14 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.storage.place import DeploymentRecord, Place
-
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 
 START_S_MAX = 120.0
 RELOAD_S_MAX = 180.0

@@ -11,21 +11,16 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
 from raytx.orchestrator.deploy.record import POLL_S, RELOAD_S_MAX, wait_for_deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from raytx.orchestrator.storage.place import DeploymentRecord
 
 RELOAD_SIGNAL = signal.SIGUSR1
 # A file beside the copies, with the name of the copy that was asked for

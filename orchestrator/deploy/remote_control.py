@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import psutil
 
@@ -24,9 +24,6 @@ from raytx.orchestrator.storage.postgres.lease import (
     send_request,
 )
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import ray
 from ray.exceptions import RayError
@@ -18,11 +19,7 @@ from raytx.orchestrator.deploy.supervisor.deployment import (
 from raytx.orchestrator.deploy.supervisor.ray_head import exposure_warnings, join, leave
 from raytx.orchestrator.doctor import Finding, Health
 from raytx.orchestrator.errors import RaytxError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import Place
 
 # Recommended for the head, as environment variables that begin with RAY_
 HEALTH_CHECKS = {

@@ -15,14 +15,11 @@ import contextlib
 import fcntl
 import os
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import msgspec
 
 from raytx.orchestrator.storage.processes import ProcessId, boot_id, end_process, this_process
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ACQUIRE_S_MAX = 10.0
 _RECORD_BYTES = 512

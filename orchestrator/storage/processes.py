@@ -6,14 +6,11 @@ import os
 import select
 import signal
 import time
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 
 class ProcessId(msgspec.Struct, frozen=True):

@@ -12,13 +12,11 @@ import asyncio
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 # A job is quick when it takes at most this long.
 QUICK_S = 0.002

@@ -18,9 +18,11 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raytx.orchestrator.core.settings import Settings
@@ -42,9 +44,6 @@ from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from types import FrameType
-
     from raytx.orchestrator.deploy.supervisor.deployment import HostedDeployment
 
 EXIT_REFUSED, EXIT_FAILED = 2, 3

@@ -9,6 +9,7 @@ Ray terminates a driver that loses its GCS, so the work is done in a restartable
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import mmap
 import os
@@ -16,9 +17,10 @@ import signal
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import ray
 from msgspec.structs import replace
@@ -59,18 +61,11 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.runtime.app import same_app
-from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, stopped
+from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, PostgresPlace
 from raytx.orchestrator.storage.processes import wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable
-
-    from raytx.orchestrator.deploy.supervisor.deployment import Launcher
-    from raytx.orchestrator.storage.place import Place
 
 # Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
 _AGAIN, _DONE = 75, 76

@@ -11,9 +11,10 @@ import os
 import socket
 import time
 import uuid
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
@@ -24,6 +25,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.deploy.deploy_check import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
@@ -73,11 +75,6 @@ from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
 from raytx.orchestrator.user_code import describe_failure
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from raytx.orchestrator.deploy.code_copy import DeployedCode
 
 # Between two status calls to an actor that starts: Ray has no event for it
 _POLL_S = 0.05

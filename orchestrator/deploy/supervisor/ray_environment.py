@@ -7,10 +7,7 @@ be launched with `supervisor_environment`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
 
 PREFIX = "RAY_"
 # The import path of the app that `preload_app` imports

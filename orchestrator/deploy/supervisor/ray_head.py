@@ -18,12 +18,13 @@ import socket
 import tempfile
 import threading
 import warnings
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 import psutil
@@ -54,12 +55,8 @@ from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from raytx.orchestrator.storage.processes import ProcessId
 
 # How many ports are tried, from the preferred one on
 _TRIES = 100

@@ -20,15 +20,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sqlite3
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from raytx.orchestrator.storage.sqlite.disk import Files
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    import sqlite3
-
-    from raytx.orchestrator.storage.sqlite.disk import Files
 
 # Pages in the log when a checkpoint is due while the disk is full.
 WAL_PAGES_FULL: Final = 200

@@ -12,13 +12,11 @@ import functools
 import os
 import sqlite3
 import uuid
-from typing import TYPE_CHECKING, Final, Literal, Protocol
+from pathlib import Path
+from typing import Final, Literal, Protocol
 
 from raytx.orchestrator.storage.owner_lock import OwnerLock, held_elsewhere
 from raytx.orchestrator.storage.sqlite.file_system import unsafe_file_system
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BUSY_TIMEOUT_S: Final = 5.0
 # A checkpoint is due when the write-ahead log has this many pages (16 MiB).

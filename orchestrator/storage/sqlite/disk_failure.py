@@ -25,17 +25,13 @@ import os
 import resource
 import sqlite3
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.sqlite.disk import Files
 from raytx.orchestrator.storage.sqlite.high_water_mark import mark_path, renew_mark
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raytx.orchestrator.storage.sqlite.disk import Files
-
 
 _CHUNK: Final = 1 << 20
 _SIDES: Final = ("-wal", "-shm", "-journal")

@@ -13,14 +13,12 @@ import contextlib
 import ctypes
 import os
 import re
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.processes import boot_id
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 UNSAFE: Final = frozenset(
     {

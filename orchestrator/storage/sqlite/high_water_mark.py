@@ -12,14 +12,9 @@ from __future__ import annotations
 import struct
 import zlib
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raytx.orchestrator.storage.sqlite.disk import DataFile, Files
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, DataFile, Files
 
 _MAGIC = b"raytx-m1"
 _SLOT = struct.Struct("<8s32sQI")

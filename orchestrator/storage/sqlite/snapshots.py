@@ -11,21 +11,17 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, unusable
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
 from raytx.orchestrator.storage.sqlite.disk_failure import name_cause
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path
 from raytx.orchestrator.storage.sqlite.tables import store_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from raytx.orchestrator.storage.sqlite.disk import Files
 
 # A pass takes some microseconds for each database, much less than a commit, so a few are enough.
 ALIGN_S_MAX: Final = 10.0
