@@ -6,7 +6,7 @@ import json
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from enum import StrEnum
 from typing import Annotated, Any
@@ -173,7 +173,6 @@ def main() -> None:
     cli()
 
 
-BY_ROLE = "cpu_us_per_order"
 _DETAILS = (
     "bytes_on_disk_per_order.",
     "bytes_written_per_order.",
@@ -188,12 +187,18 @@ _DETAILS = (
 def render(
     name: str, comparison: Comparison, rounds: Rounds, *, detailed: bool = False
 ) -> RenderableType:
-    parts: list[RenderableType] = [_medians(name, comparison, rounds)]
+    every_run = [run for runs in rounds.values() for run in runs]
+    title = f"{name}: medians of {max(map(len, rounds.values()))} runs"
+    parts: list[RenderableType] = [_medians(rounds, comparison.shown, title=title)]
     if comparison.base:
         parts.append(_ratios(comparison, rounds))
-    parts.append(_roles(rounds))
+    roles = (role for run in every_run for role in run.cpu_us_per_order)
+    parts.append(_medians(rounds, roles, "CPU µs/order", prefix="cpu_us_per_order."))
     if detailed:
-        parts.append(_details(rounds))
+        names = (
+            one for run in every_run for one in sorted(run.figures) if one.startswith(_DETAILS)
+        )
+        parts.append(_medians(rounds, names, "by actor or database"))
     parts += [f"note: {side}: {note}" for side, runs in rounds.items() for note in _notes(runs)]
     good, bad = (
         "[bold green]every run is valid[/bold green]",
@@ -230,13 +235,20 @@ def to_json(name: str, comparison: Comparison, rounds: Rounds) -> dict[str, Any]
     }
 
 
-def _medians(name: str, comparison: Comparison, rounds: Rounds) -> Table:
-    count = max(len(runs) for runs in rounds.values())
-    table = Table("", *rounds, title=f"{name}: medians of {count} runs", title_justify="left")
-    for figure in comparison.shown:
-        values = [median_of(runs, figure) for runs in rounds.values()]
-        if any(value is not None for value in values):
-            table.add_row(figure, *(_number(value) for value in values))
+def _medians(
+    rounds: Rounds,
+    names: Iterable[str],
+    header: str = "",
+    *,
+    title: str | None = None,
+    prefix: str = "",
+) -> Table:
+    table = Table(header, *rounds, title=title, title_justify="left")
+    for name in dict.fromkeys(names):
+        values = [median_of(runs, prefix + name) for runs in rounds.values()]
+        # A role or detail that only some runs have keeps its row
+        if header or any(value is not None for value in values):
+            table.add_row(name, *map(_number, values))
     return table
 
 
@@ -248,32 +260,6 @@ def _ratios(comparison: Comparison, rounds: Rounds) -> Table:
         found = [ratio(rounds, side, comparison.base, figure) for side in others]
         if any(one is not None for one in found):
             table.add_row(figure, *(_ratio(one) for one in found))
-    return table
-
-
-def _roles(rounds: Rounds) -> Table:
-    roles = dict.fromkeys(
-        role for runs in rounds.values() for run in runs for role in run.cpu_us_per_order
-    )
-    table = Table("CPU µs/order", *rounds, title_justify="left")
-    for role in roles:
-        table.add_row(
-            role, *(_number(median_of(runs, f"{BY_ROLE}.{role}")) for runs in rounds.values())
-        )
-    return table
-
-
-def _details(rounds: Rounds) -> Table:
-    names = dict.fromkeys(
-        figure
-        for runs in rounds.values()
-        for run in runs
-        for figure in sorted(run.figures)
-        if figure.startswith(_DETAILS)
-    )
-    table = Table("by actor or database", *rounds, title_justify="left")
-    for figure in names:
-        table.add_row(figure, *(_number(median_of(runs, figure)) for runs in rounds.values()))
     return table
 
 

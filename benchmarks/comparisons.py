@@ -56,7 +56,6 @@ def systems(plan: Plan, others: Iterable[System], other_orders: int) -> Comparis
 
 
 def floor(plan: Plan) -> Comparison:
-    """Compare with one plain process that makes the same records durable."""
     sides = {
         System.RAYTX.value: plan,
         System.FLOOR.value: replace(plan, system=System.FLOOR, settings=[]),
@@ -108,7 +107,6 @@ def memory(plan: Plan) -> Comparison:
 
 
 def recovery(plan: Plan) -> Comparison:
-    """Measure the recovery of a shard that is killed with all orders open."""
     return Comparison(
         {"raytx": replace(plan, kill=True)},
         "",
@@ -159,10 +157,10 @@ class Preparation:
             "history": self._history,
             "latency": self._latency,
             "shards": lambda: shards(self._plan, self._asked.counts),
+            "floor": lambda: floor(self._plan),
+            "memory": lambda: memory(self._plan),
+            "recovery": lambda: recovery(self._plan),
         }
-        plain = {"floor": floor, "memory": memory, "recovery": recovery}
-        if name in plain:
-            return plain[name](self._plan)
         if name in makers:
             return makers[name]()
         raise DefiniteError(ErrorCode.INVALID_INPUT, f"there is no benchmark {name!r}")
@@ -178,11 +176,8 @@ class Preparation:
 
     def _history(self) -> Comparison:
         plan, span_ms = self._plan, self._asked.retention_s * 1_000
-        root = Path(
-            self._undo.enter_context(
-                tempfile.TemporaryDirectory(prefix="raytx-history-", dir=plan.scratch or None)
-            )
-        )
+        scratch = tempfile.TemporaryDirectory(prefix="raytx-history-", dir=plan.scratch or None)
+        root = Path(self._undo.enter_context(scratch))
         directories = {}
         for count in self._asked.transactions:
             data = root / str(count)
@@ -223,7 +218,6 @@ def missing(system: System) -> str:
 
 
 def installed(systems: Iterable[System], progress: Progress) -> list[System]:
-    """Return the systems that can run here; report the others."""
     found = []
     for system in systems:
         why = missing(system)

@@ -47,7 +47,6 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 def look(statuses: Sequence[Mapping[str, Any]], data: Path, app: App) -> Snapshot:
-    """Read the values of a deployment on this machine."""
     rss, written = {}, {}
     for status in statuses:
         if status["pid"] is not None:
@@ -199,7 +198,6 @@ def check_audit(measured: Measured, data: Path, app: App) -> None:
 
 
 def check_balances(measured: Measured, *, adds_up: bool) -> None:
-    """Check the balances of another system, which has no audit."""
     if not adds_up:
         mark_invalid(measured, "the balances of the services do not add up")
 

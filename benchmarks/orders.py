@@ -62,7 +62,6 @@ def place(
     *,
     progress: Progress | None = None,
 ) -> Tally:
-    """Place some of the orders in a closed loop."""
     feed = OrderRange(workload, first, count)
     return Driver(
         port, feed, concurrency=concurrency, patience_s=PATIENCE_S, progress=progress

@@ -103,8 +103,6 @@ def write_history(
 
 
 class _Past:
-    """The clock while the history is written, which is in the past."""
-
     def __init__(self, begin_ms: int, span_ms: int, transactions: int) -> None:
         self._begin_ms, self._span_ms, self._transactions = begin_ms, span_ms, transactions
         self.written = 0
@@ -172,7 +170,6 @@ class OrderWriter:
         self._ended = [Ended(one.begun.transaction, now_ms) for one in placed]
 
     def finish(self) -> None:
-        """Write the Ended records of the last group."""
         if self._ended:
             self._stores.append(self._ended)
             self._ended = []
@@ -335,8 +332,6 @@ class StepContent(NamedTuple):
 
 
 class OrderContent(NamedTuple):
-    """One order: its steps, and the changes of the services' states."""
-
     order_id: str
     customer: str
     amount_minor: int

@@ -59,8 +59,6 @@ class AsyncPort:
 
 
 class ThreadedPort:
-    """A driver's `Port` that runs each order on a thread of a pool."""
-
     def __init__(self, sagas: Mapping[str, Place], threads: int) -> None:
         self._sagas = sagas
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="bench")
@@ -103,8 +101,6 @@ Lines = Sequence[Mapping[str, Any]]
 
 
 class Stock:
-    """Units by SKU; nothing is oversold."""
-
     def __init__(self) -> None:
         self._on_hand: dict[str, int] = {}
         self._received = 0
@@ -140,8 +136,6 @@ class Stock:
 
 
 class Money:
-    """Balances by account; nothing is spent twice."""
-
     def __init__(self) -> None:
         self._balance: dict[str, int] = {}
         self._deposited = 0

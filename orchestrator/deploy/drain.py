@@ -7,7 +7,6 @@ admits transactions again by itself.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -77,8 +76,6 @@ def resume(deployment: Deployment) -> None:
 
 def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], None]) -> DrainReport:
     began_s = time.monotonic()
-    # Never set: there is no event when another program's transaction ends
-    pause = threading.Event()
     place = place_at(deployment.data_dir)
     reported = -1
     while True:
@@ -95,7 +92,7 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
             reported = len(left)
             aside = f" ({how_many(parked, LEFT_MAX)} parked are left)" if parked else ""
             progress(f"waiting for {how_many(left, LEFT_MAX)} open transactions{aside}")
-        pause.wait(POLL_S)
+        time.sleep(POLL_S)
 
 
 def _renew_leases(deployment: Deployment, lease_ms: int) -> int | None:

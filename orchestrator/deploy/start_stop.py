@@ -7,10 +7,10 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import TextIO
 
 import msgspec
 
@@ -66,7 +66,8 @@ def bring_up(
     )
     supervisor, reading = _start(command, place, foreground=foreground)
     try:
-        _await_serving(reading, supervisor, place, progress, foreground=foreground)
+        with os.fdopen(reading, encoding="utf-8") as pipe:
+            _await_serving(pipe, supervisor, place, progress, foreground=foreground)
     except BaseException:
         _give_up(supervisor)
         raise
@@ -175,14 +176,14 @@ def _log_path(place: Place) -> Path:
 
 
 def _await_serving(
-    reading: int,
+    pipe: TextIO,
     supervisor: Supervisor,
     place: Place,
     progress: Callable[[str], None],
     *,
     foreground: bool,
 ) -> None:
-    for message in _messages(reading):
+    for message in map(json.loads, pipe):
         if "progress" in message:
             progress(message["progress"])
         elif "error" in message:
@@ -198,12 +199,6 @@ def _await_serving(
     raise IndefiniteError(
         ErrorCode.UNREACHABLE, f"the supervisor ended with exit code {code} before it served{why}"
     )
-
-
-def _messages(reading: int) -> Iterator[dict[str, Any]]:
-    with os.fdopen(reading, encoding="utf-8") as pipe:
-        for line in pipe:
-            yield json.loads(line)
 
 
 def _tail(path: Path) -> str:

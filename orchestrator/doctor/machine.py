@@ -147,7 +147,6 @@ def fsync(machine: Machine) -> Finding:
 
 
 def locks(machine: Machine) -> Finding:
-    """Check flock, which keeps a second process out of a database."""
     try:
         if machine.locks():
             return Finding("locks", Health.OK, "flock excludes a second owner")
@@ -330,7 +329,6 @@ class Machine:
 
     @property
     def place(self) -> Path:
-        """The data directory, or the nearest existing directory above it."""
         return next(path for path in (self.data, *self.data.parents) if path.exists())
 
     def file_system(self) -> str:
@@ -375,7 +373,6 @@ class Machine:
         return stat.S_IMODE(self.data.stat().st_mode) if self.data.exists() else None
 
     def is_directory(self) -> bool:
-        """Return whether the data directory is a directory, or does not exist yet."""
         return self.data.is_dir() or not self.data.exists()
 
     def readable_by_others(self) -> list[str]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import select
 import signal
 import sys
 import threading
@@ -65,7 +64,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         signal.signal(number, _stop)
     reporter = _Reporter(options.report_fd)
     try:
-        _pause(min(2.0**options.failures, BACKOFF_S_MAX) if options.failures else 0.0)
+        if options.failures:
+            time.sleep(min(2.0**options.failures, BACKOFF_S_MAX))
         place = place_at(options.data)
         place.prepare()
         # Before anything slow, so that of several supervisors that start at once all but one fail
@@ -273,12 +273,6 @@ def _restart(
     # The signal stays ignored until a deployment runs again
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     os.execv(sys.executable, command)  # noqa: S606 - itself
-
-
-def _pause(seconds: float) -> None:
-    if seconds:
-        # Unlike `time.sleep`, it ends at a signal
-        select.select([], [], [], seconds)
 
 
 def _stop(_number: int, _frame: FrameType | None) -> None:

@@ -224,9 +224,7 @@ def start_deployment(
         place.write_record(record)
         undo.callback(place.write_record, stopped(record))
         progress("starting Ray" if address is None else f"joining Ray at {address}")
-        head = (
-            join(address, None) if address else _open_head(place, record, app, dashboard=dashboard)
-        )
+        head = _connect(place, record, app, address, dashboard=dashboard)
         undo.callback(leave)
         launcher = Launcher(place, record, app, head, definitions)
         launcher.check_nodes(progress)
@@ -341,7 +339,11 @@ def run_on_nodes(
     return found
 
 
-def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: bool) -> Head:
+def _connect(
+    place: Place, record: DeploymentRecord, app: App, address: str | None, *, dashboard: bool
+) -> Head:
+    if address:
+        return join(address, None)
     classes = (service.actor_class() for service in app.services)
     modules = [__name__, record.app.partition(":")[0], *(found.__module__ for found in classes)]
     # The fork server imports these once for all workers
@@ -405,8 +407,6 @@ class _Launch(NamedTuple):
 
 
 class Launcher:
-    """Creates the actors of a run."""
-
     def __init__(
         self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
     ) -> None:

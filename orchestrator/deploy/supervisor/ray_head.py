@@ -18,8 +18,7 @@ import socket
 import tempfile
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -202,7 +201,7 @@ class _Connection:
     """The process's connection and its number of users.
 
     `ours` means that raytx called `ray.init` and must call `ray.shutdown`. `environment` has the
-    previous values of changed variables. `release` ends the thread that started the head.
+    previous values of changed variables.
     """
 
     lock = threading.RLock()
@@ -214,7 +213,6 @@ class _Connection:
     users = 0
     ours = False
     environment: dict[str, str | None] = {}  # noqa: RUF012 - the class is never instantiated
-    release = threading.Event()
 
 
 def open_head(
@@ -227,8 +225,9 @@ def open_head(
 ) -> Head:
     """Use this process's connection, or start a private head.
 
-    Its workers import from `python_path` first. Before they get an actor, they import the modules
-    in `preload` and then the app. `dashboard` only reserves an address for `start_dashboard`.
+    Call it in the main thread: the kernel kills the head when the thread that started it exits
+    (PR_SET_PDEATHSIG). Workers import from `python_path` first. Before they get an actor, they
+    import the modules in `preload` and then the app. `dashboard` only reserves an address.
 
     Raises:
         IndefiniteError: E_UNREACHABLE if Ray did not start; nothing is left behind.
@@ -386,9 +385,7 @@ def _start(
             # Up to Ray 2.5x the head leaves a file open
             warnings.simplefilter("ignore", ResourceWarning)
             _Connection.fork_server = fork_server = ForkServer(temp_dir)
-            _Connection.servers = servers = _in_lasting_thread(
-                lambda: _Servers(temp_dir, ports, port)
-            )
+            _Connection.servers = servers = _Servers(temp_dir, ports, port)
             fork_server.start(server_pids()["raylet"], preload)
         address = servers.gcs_address.replace(_LOOPBACK, _LOOPBACK_MAPPED)
         _init(address)
@@ -474,29 +471,6 @@ def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
     return context
 
 
-def _in_lasting_thread(start: Callable[[], _Servers]) -> _Servers:
-    """Run in a thread that lives until the head is shut down.
-
-    The kernel kills the head when the THREAD that started it ends (PR_SET_PDEATHSIG, see prctl(2)):
-    a client that was opened in a short-lived thread would take the cluster with it.
-    """
-    if threading.current_thread() is threading.main_thread():
-        return start()
-    started: Future[_Servers] = Future()
-    release = _Connection.release = threading.Event()
-
-    def run() -> None:
-        try:
-            started.set_result(start())
-        except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
-            started.set_exception(error)
-        else:
-            release.wait()
-
-    threading.Thread(target=run, name="raytx-head", daemon=True).start()
-    return started.result()
-
-
 def _shut_down(head: Head) -> None:
     ray.shutdown()
     _Connection.ours = False
@@ -520,7 +494,6 @@ def _end_servers(temp_dir: Path) -> None:
         fork_server.close()
     remove_head(temp_dir)
     _Connection.ports.release()
-    _Connection.release.set()
 
 
 def _authentication(token_path: Path) -> dict[str, str | None]:

@@ -60,7 +60,6 @@ def find_worker() -> Path:
 
 
 def run_worker(worker: Path) -> None:
-    """Run Ray's worker in this process, with the arguments in `sys.argv`."""
     import runpy  # noqa: PLC0415 - as above
 
     keep_heads_private()
