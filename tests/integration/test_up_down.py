@@ -27,7 +27,6 @@ from raytx.loadgen.cli import cli
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.deploy.supervisor.ray_head import PERIOD_S, WARM_WORKERS
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.telemetry.prometheus import TARGETS
@@ -210,38 +209,20 @@ def test_no_process_depends_on_the_address_of_the_machine(raytx, record):
         assert {one.is_loopback for one in hosts_of(pid)} == {True}, name
 
 
-def idle_workers(record):
-    """Return the pids of workers without an actor: Ray gives such processes a name of their own."""
-    return {
-        found.pid
-        for found in processes_of_head(Path(record.temp_dir))
-        if read_proc(found, "cmdline").startswith(b"ray::IDLE")
-    }
-
-
-def listens(pid):
-    """Whether a worker can take an actor: Ray names it before its server has started."""
-    return any(one.status == psutil.CONN_LISTEN for one in psutil.Process(pid).net_connections())
-
-
 def shard_pid(deployment):
     return next(actor["pid"] for actor in deployment.statuses() if actor["name"] == "shard-0")
 
 
-def test_an_actor_that_dies_is_restarted_in_a_process_that_waits_for_it(raytx, record):
+def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
     deployment, end_s = attach(raytx.data), time.monotonic() + UP_S_MAX
+    # More often than Ray has workers left over from the start
     for _ in range(3):
-        while len(idle := set(filter(listens, idle_workers(record)))) < WARM_WORKERS:
-            assert time.monotonic() < end_s
-            time.sleep(0.2)
-        os.kill(shard_pid(deployment), signal.SIGKILL)
-        while (pid := shard_pid(deployment)) is None:
+        killed = shard_pid(deployment)
+        os.kill(killed, signal.SIGKILL)
+        while (pid := shard_pid(deployment)) in (None, killed):
             assert time.monotonic() < end_s
             time.sleep(0.05)
-        assert pid in idle
-    # Enough time to start too many workers
-    time.sleep(2 * PERIOD_S + 2)
-    assert len(idle_workers(record)) <= WARM_WORKERS
+        assert "fork_server" in " ".join(psutil.Process(pid).parent().cmdline())
 
 
 def test_a_head_that_loses_a_server_is_started_anew(raytx, record, occurred):

@@ -36,7 +36,6 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     find_actor,
     first_line,
     join,
-    keep_warm_workers,
     kill_actors,
     leave,
     open_head,
@@ -234,7 +233,6 @@ def start_deployment(
         deployment = HostedDeployment(place, record, app, lock)
         launcher.create_all(progress)
         launcher.await_serving(progress)
-        keep_warm_workers()
         deployment.serve(definitions, supervision.unused)
         undo.pop_all()
     atexit.register(deployment.stop)

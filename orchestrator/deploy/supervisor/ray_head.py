@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import psutil
 import ray
 from ray._private import services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
@@ -39,11 +38,8 @@ from ray._raylet import (  # type: ignore[attr-defined]
     Config,
     get_authentication_mode,
 )
-from ray.core.generated.common_pb2 import Language
 from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
-from ray.core.generated.node_manager_pb2 import PrestartWorkersRequest
-from ray.core.generated.node_manager_pb2_grpc import NodeManagerServiceStub
 from ray.exceptions import RayError
 
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
@@ -79,18 +75,8 @@ _LOOPBACK = "127.0.0.1"
 # The same address for those who connect. `ray.init` and Ray's commands would replace the plain one
 # by the address of the default route, where a private head does not listen.
 _LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
-# Enough for a service and the shard or the log that dies with it
-WARM_WORKERS = 2
-# Ray reports no event when a worker is taken. The next one must not start so soon that it competes
-# with the recovery.
-PERIOD_S = 2.0
 # As in Ray's own processes: HTTP_PROXY is not meant for them
-CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
-# Workers that were idle this long are replaced
-_KEPT_S = 24 * 3_600
-_ANSWER_S = 60.0
-# In the command line of a worker without an actor: once it is ready, and before
-_READY, _STARTING = b"ray::IDLE", (b"ray_worker.py", b"fork_server")
+_CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
 
 
 class ReservedPorts:
@@ -209,7 +195,6 @@ class _Connection:
     servers: _Servers | None = None
     ports = ReservedPorts()
     fork_server: ForkServer | None = None
-    warm_workers: WarmWorkers | None = None
     users = 0
     ours = False
     environment: dict[str, str | None] = {}  # noqa: RUF012 - the class is never instantiated
@@ -236,13 +221,6 @@ def open_head(
         if not ray.is_initialized():
             _start(token_path, python_path, preload, app_path, dashboard=dashboard)
         return _use()
-
-
-def keep_warm_workers() -> None:
-    """Keep idle workers on a private head, for actors that restart. Idempotent."""
-    with _Connection.lock:
-        if _Connection.servers is not None and _Connection.warm_workers is None:
-            _Connection.warm_workers = WarmWorkers(worker_parents())
 
 
 def start_dashboard() -> None:
@@ -327,13 +305,6 @@ def server_pids() -> dict[str, int]:
     if servers is None:
         return {}
     return {name: servers.all_processes[name][0].process.pid for name in ("gcs_server", "raylet")}
-
-
-def worker_parents() -> list[int]:
-    """Return the pids of the processes that start the private head's workers."""
-    fork_server = _Connection.fork_server
-    pids = [server_pids().get("raylet"), None if fork_server is None else fork_server.pid]
-    return [pid for pid in pids if pid is not None]
 
 
 def write_private(path: Path, text: str) -> None:
@@ -434,7 +405,7 @@ def cluster_id(address: str) -> bytes:
         ConnectionError: "auto" finds no cluster.
     """
     found = services.canonicalize_bootstrap_address(address)
-    with init_grpc_channel(found, CHANNEL_OPTIONS) as channel:
+    with init_grpc_channel(found, _CHANNEL_OPTIONS) as channel:
         try:
             ask = NodeInfoGcsServiceStub(channel).GetClusterId
             return bytes(ask(GetClusterIdRequest(), timeout=PROBE_S_MAX).cluster_id)
@@ -483,9 +454,6 @@ def _shut_down(head: Head) -> None:
 
 
 def _end_servers(temp_dir: Path) -> None:
-    warm_workers, _Connection.warm_workers = _Connection.warm_workers, None
-    if warm_workers is not None:
-        warm_workers.close()
     servers, _Connection.servers = _Connection.servers, None
     if servers is not None:
         servers.kill_all_processes(check_alive=False, allow_graceful=False, wait=True)
@@ -603,65 +571,3 @@ def warnings_of(address: str, *, with_token: bool) -> list[str]:
         "restrict access to its ports"
     )
     return [text]
-
-
-class WarmWorkers:
-    """Keeps idle workers on this node, so that a dead actor restarts without importing the app.
-
-    Starting Python and importing take most of a restart's time. Ray gives a restarted actor an
-    unused idle worker if there is one, and preloads modules in those (`preload_python_modules`). A
-    failure here only makes restarts slower. `parents` are the pids that start workers.
-    """
-
-    def __init__(self, parents: Sequence[int]) -> None:
-        self._parents = parents
-        self._closed = threading.Event()
-        self._channel = init_grpc_channel(_address(), CHANNEL_OPTIONS)
-        job = bytes.fromhex(ray.get_runtime_context().get_job_id())
-        threading.Thread(
-            target=self._run, args=(job,), name="raytx-warm-workers", daemon=True
-        ).start()
-
-    def close(self) -> None:
-        self._closed.set()
-        self._channel.close()
-
-    def _run(self, job: bytes) -> None:
-        prestart = NodeManagerServiceStub(self._channel).PrestartWorkers
-        while not self._closed.wait(PERIOD_S):
-            # No file can be opened for now, the raylet has ended, or the channel is closed
-            with contextlib.suppress(OSError, grpc.RpcError, ValueError):
-                missing = WARM_WORKERS - len(unassigned_workers(self._parents))
-                if missing > 0:
-                    prestart(_request(job, missing), timeout=_ANSWER_S)
-
-
-def unassigned_workers(parents: Sequence[int]) -> list[int]:
-    """Return the pids of workers without an actor, including those that are starting."""
-    children = []
-    for parent in parents:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            children += psutil.Process(parent).children()
-    return [child.pid for child in children if _has_title(child.pid, _READY, *_STARTING)]
-
-
-def _has_title(pid: int, *names: bytes) -> bool:
-    with contextlib.suppress(OSError):
-        command = Path(f"/proc/{pid}/cmdline").read_bytes()
-        return any(name in command for name in names)
-    return False
-
-
-def _request(job: bytes, number: int) -> Any:
-    """Request that many more workers with this job's empty environment."""
-    request = PrestartWorkersRequest(
-        language=Language.PYTHON, job_id=job, keep_alive_duration_secs=_KEPT_S, num_workers=number
-    )
-    request.runtime_env_info.serialized_runtime_env = "{}"
-    return request
-
-
-def _address() -> str:
-    own = ray.get_runtime_context().get_node_id()
-    node = next(node for node in ray.nodes() if node["NodeID"] == own)
-    return f"{node['NodeManagerAddress']}:{node['NodeManagerPort']}"

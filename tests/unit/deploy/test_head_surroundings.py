@@ -13,14 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import chain
 from pathlib import Path
-from unittest.mock import Mock
 
 import grpc
-import psutil
 import pytest
 from ray._common import utils as shared
 
-from raytx.orchestrator.deploy.supervisor import ray_head, ray_worker
+from raytx.orchestrator.deploy.supervisor import ray_worker
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 
 FOREIGN = {
@@ -81,65 +79,6 @@ def test_whatever_ray_makes_for_a_head_is_private(tmp_path: Path, private: None,
 def test_other_clusters_of_the_process_are_as_ever(tmp_path: Path, private: None) -> None:
     shared.try_to_create_directory(str(tmp_path / "ray"))
     assert stat.S_IMODE((tmp_path / "ray").stat().st_mode) == 0o777
-
-
-@pytest.fixture
-def parent_of(monkeypatch):
-    """Start a process that has a child with a title; returns that process and the child's pid."""
-    # No /proc/PID/task/TID/children: CONFIG_PROC_CHILDREN=n
-    monkeypatch.setattr(Path, "glob", lambda *_: iter(()))
-    with contextlib.ExitStack() as stack:
-
-        def start(title: str) -> tuple[subprocess.Popen[bytes], int]:
-            parent = subprocess.Popen(
-                ["/bin/sh", "-c", """/bin/sh -c 'echo $$; read line' "$TITLE"; read line"""],
-                env={"TITLE": title},
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-            )
-            return stack.enter_context(parent), int(parent.stdout.readline())
-
-        yield start
-
-
-@pytest.mark.parametrize(
-    ("title", "is_warm"),
-    [
-        ("ray::IDLE", True),
-        ("/somewhere/ray_worker.py", True),
-        ("raytx fork_server", True),
-        ("ray::Shard", False),
-        ("ray::DashboardAgent", False),
-    ],
-)
-def test_warm_workers_are_counted_on_every_kernel(parent_of, title: str, is_warm: bool) -> None:
-    parent, child = parent_of(title)
-    assert ray_head.unassigned_workers([parent.pid]) == ([child] if is_warm else [])
-
-
-def test_those_of_all_parents_are_counted_and_none_of_another_head(parent_of) -> None:
-    (raylet, first), (fork_server, second), _ = (parent_of("ray::IDLE") for _ in range(3))
-    assert ray_head.unassigned_workers([raylet.pid, fork_server.pid]) == [first, second]
-
-
-def test_a_parent_that_has_ended_hides_none_of_the_others(parent_of) -> None:
-    (ended, _), (parent, child) = parent_of("ray::IDLE"), parent_of("ray::IDLE")
-    ended.communicate()
-    assert ray_head.unassigned_workers([ended.pid, parent.pid]) == [child]
-
-
-def test_a_worker_that_ends_while_they_are_counted_is_left_out(parent_of, monkeypatch) -> None:
-    (ending, _), (parent, child) = parent_of("ray::IDLE"), parent_of("ray::IDLE")
-    children = psutil.Process.children
-
-    def list_and_end(process: psutil.Process) -> list[psutil.Process]:
-        found = children(process)
-        if process.pid == ending.pid:
-            ending.communicate()
-        return found
-
-    monkeypatch.setattr(psutil.Process, "children", list_and_end)
-    assert ray_head.unassigned_workers([ending.pid, parent.pid]) == [child]
 
 
 class Refusing(grpc.GenericRpcHandler):
@@ -247,13 +186,3 @@ def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
     for error, address, (*_, told) in zip(done.stdout.splitlines(), typed, ADDRESSES, strict=True):
         assert f"E_UNREACHABLE: Ray at {address}" in error
         assert told in error
-
-
-def test_spare_workers_are_looked_for_again_after_a_lack_of_files(monkeypatch):
-    keeper = object.__new__(ray_head.WarmWorkers)
-    keeper._parents, keeper._channel = [], Mock()
-    keeper._closed = Mock(wait=Mock(side_effect=[False, False, True]))
-    look = Mock(side_effect=OSError(24, "Too many open files"))
-    monkeypatch.setattr(ray_head, "unassigned_workers", look)
-    keeper._run(b"")
-    assert look.call_count == 2
