@@ -161,6 +161,7 @@ def test_a_directory_is_opened_ended_and_used(head: None, name: str, tmp_path: P
 
 
 @pytest.mark.parametrize("name", DUMPS)
+@pytest.mark.slow
 def test_a_dump_is_read_opened_ended_and_used(head: None, name: str, postgres) -> None:
     data = place_at(restore(name, postgres)).path
     assert lost(expected(name)["found"], contents(data)) == []

@@ -468,6 +468,7 @@ print([encode_plain(one).hex() for one in sent])
 """
 
 
+@pytest.mark.slow
 def test_a_set_is_stored_alike_by_every_process():
     """Otherwise a repeated submit, or a prepare after a restart, would look like another one."""
     told = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
@@ -110,6 +111,7 @@ def answer(command: Command) -> Reply:
     return Reply(command.transaction, command.step, command.kind, command.attempt, status)
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end(occurred) -> None:
     world = Deployment()
     commit, abort = Decision.COMMIT, Decision.ABORT

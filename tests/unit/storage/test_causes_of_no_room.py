@@ -209,6 +209,7 @@ print("finished")
 """
 
 
+@pytest.mark.slow
 def test_a_limit_of_a_files_length_is_no_broken_disk(tmp_path: Path) -> None:
     path = tmp_path / "shop.sqlite"
     create_database(path, SCHEMA, "shop")

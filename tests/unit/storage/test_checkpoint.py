@@ -76,6 +76,7 @@ def test_a_long_log_of_a_killed_owner_is_copied_by_its_successor(database: Owned
     successor.close()
 
 
+@pytest.mark.slow
 def test_a_process_that_reads_an_old_state_for_long_is_logged(
     database: OwnedDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:

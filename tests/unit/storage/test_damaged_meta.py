@@ -16,6 +16,7 @@ from unit.storage.disk_bench import LOG, TEMPLATE
 AROUND = 160
 
 
+@pytest.mark.slow
 def test_every_flip_beside_the_named_values_is_refused_or_harmless() -> None:
     content = TEMPLATE.fork("meta").contents()[str(LOG)]
     # The last one is in the table's rows; the schema, in the first page, has the name too.

@@ -56,6 +56,7 @@ def group() -> Iterator[Path]:
     where.rmdir()
 
 
+@pytest.mark.slow
 def test_what_was_acknowledged_before_memory_ran_out_is_there(
     tmp_path: Path, group: Path, occurred: Callable[..., None]
 ) -> None:

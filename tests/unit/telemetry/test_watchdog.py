@@ -417,6 +417,7 @@ asyncio.run(main())
         ("regular_expression", -signal.SIGPROF, "in regular_expression"),
     ],
 )
+@pytest.mark.slow
 def test_a_stuck_process_ends_and_says_where(stuck: str, code: int, says: str) -> None:
     program = [sys.executable, "-c", PROCESS.format(stuck=stuck)]
     ended = subprocess.run(program, capture_output=True, text=True, timeout=60, check=False)
