@@ -7,11 +7,14 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TextIO
 
 import msgspec
 
+from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
@@ -20,12 +23,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from raytx.orchestrator.core.settings import Settings
 
 USERS_S_MAX = 2.0
 LOG_BYTES_MAX = 10 * 1024 * 1024
@@ -69,7 +66,8 @@ def bring_up(
     )
     supervisor, reading = _start(command, place, foreground=foreground)
     try:
-        _await_serving(reading, supervisor, place, progress, foreground=foreground)
+        with os.fdopen(reading, encoding="utf-8") as pipe:
+            _await_serving(pipe, supervisor, place, progress, foreground=foreground)
     except BaseException:
         _give_up(supervisor)
         raise
@@ -178,14 +176,14 @@ def _log_path(place: Place) -> Path:
 
 
 def _await_serving(
-    reading: int,
+    pipe: TextIO,
     supervisor: Supervisor,
     place: Place,
     progress: Callable[[str], None],
     *,
     foreground: bool,
 ) -> None:
-    for message in _messages(reading):
+    for message in map(json.loads, pipe):
         if "progress" in message:
             progress(message["progress"])
         elif "error" in message:
@@ -201,12 +199,6 @@ def _await_serving(
     raise IndefiniteError(
         ErrorCode.UNREACHABLE, f"the supervisor ended with exit code {code} before it served{why}"
     )
-
-
-def _messages(reading: int) -> Iterator[dict[str, Any]]:
-    with os.fdopen(reading, encoding="utf-8") as pipe:
-        for line in pipe:
-            yield json.loads(line)
 
 
 def _tail(path: Path) -> str:

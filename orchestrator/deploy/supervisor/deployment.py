@@ -11,9 +11,10 @@ import os
 import socket
 import time
 import uuid
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
@@ -24,6 +25,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.deploy.deploy_check import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
@@ -34,7 +36,6 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     find_actor,
     first_line,
     join,
-    keep_warm_workers,
     kill_actors,
     leave,
     open_head,
@@ -73,11 +74,6 @@ from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
 from raytx.orchestrator.user_code import describe_failure
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from raytx.orchestrator.deploy.code_copy import DeployedCode
 
 # Between two status calls to an actor that starts: Ray has no event for it
 _POLL_S = 0.05
@@ -227,9 +223,7 @@ def start_deployment(
         place.write_record(record)
         undo.callback(place.write_record, stopped(record))
         progress("starting Ray" if address is None else f"joining Ray at {address}")
-        head = (
-            join(address, None) if address else _open_head(place, record, app, dashboard=dashboard)
-        )
+        head = _connect(place, record, app, address, dashboard=dashboard)
         undo.callback(leave)
         launcher = Launcher(place, record, app, head, definitions)
         launcher.check_nodes(progress)
@@ -239,7 +233,6 @@ def start_deployment(
         deployment = HostedDeployment(place, record, app, lock)
         launcher.create_all(progress)
         launcher.await_serving(progress)
-        keep_warm_workers()
         deployment.serve(definitions, supervision.unused)
         undo.pop_all()
     atexit.register(deployment.stop)
@@ -344,7 +337,11 @@ def run_on_nodes(
     return found
 
 
-def _open_head(place: Place, record: DeploymentRecord, app: App, *, dashboard: bool) -> Head:
+def _connect(
+    place: Place, record: DeploymentRecord, app: App, address: str | None, *, dashboard: bool
+) -> Head:
+    if address:
+        return join(address, None)
     classes = (service.actor_class() for service in app.services)
     modules = [__name__, record.app.partition(":")[0], *(found.__module__ for found in classes)]
     # The fork server imports these once for all workers
@@ -408,8 +405,6 @@ class _Launch(NamedTuple):
 
 
 class Launcher:
-    """Creates the actors of a run."""
-
     def __init__(
         self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
     ) -> None:
