@@ -10,7 +10,7 @@ from unittest.mock import patch
 from conformance.engines import DAY_MS, HOUR_MS, RUN, START_MS, TEXTS, check_successor, same
 from conformance.log_model import LogModel
 from raytx.orchestrator.core.ids import make_id, partition_of
-from raytx.orchestrator.core.messages import ActKind
+from raytx.orchestrator.core.messages import ActKind, FlowWait
 from raytx.orchestrator.core.records import (
     Act,
     AppendRequest,
@@ -18,12 +18,16 @@ from raytx.orchestrator.core.records import (
     CancelledKey,
     Decided,
     Decision,
+    DueRequest,
     Ended,
     EpochRecord,
     Parked,
     Record,
     Resolved,
+    Signalled,
+    Staged,
     TakeRequest,
+    Woken,
 )
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -67,6 +71,7 @@ class LogBatches:
         self.model = LogModel()
         self.model.now_ms = START_MS
         self.records = Records(rng, self.model)
+        self.flows = FlowTraffic(Random(repr(rng.getstate())), self.model, self.records)
         self.seen: Counter[str] = Counter()
         self.store = self._open()
         self._sent: list[AppendRequest] = []
@@ -103,7 +108,13 @@ class LogBatches:
             same("results", None if reply.dropped else reply.results, model.append(request))
             self.seen.update([one.status.name for one in reply.results] or ["dropped"])
         same("exempt", replies[-1].exempt, model.exempt())
-        same("open", self.store.open_count, sum(not e.ended for e in model.transactions.values()))
+        awake = [e for e in model.transactions.values() if not e.ended and not e.asleep]
+        same("open", self.store.open_count, len(awake))
+        position = self.store.position()
+        same("committing", position.committing, model.committing())
+        same("stamps", {reply.stamp for reply in replies}, {self.store.tables.meta("last_record")})
+        same("position", position.sequence, replies[-1].stamp)
+        self._check_due()
         self._sent = (self._sent + requests)[-6:]
 
     def fail(self) -> None:
@@ -187,6 +198,12 @@ class LogBatches:
                 _check_reader(reader, expected)
                 same("acts", [one.act for one in reader.acts(limit=-1)], model.acts[::-1])
 
+    def _check_due(self) -> None:
+        now_ms = self.model.now_ms
+        for request in (DueRequest([*PARTITIONS], now_ms, 99), DueRequest([3], now_ms + DAY_MS, 1)):
+            found = self.store.due(request) if self.store.may_be_due(request.now_ms) else []
+            same("due", found, self.model.due(request))
+
     def _open(self) -> LogStore:
         return LogStore(
             self.engine.open_log(), RUN, self.retention_ms, clock=lambda: self.model.now_ms
@@ -205,6 +222,8 @@ class LogBatches:
             self._request(home, self.records.some(home), stale=rng.random() < 0.1)
             for home in rng.choices(PARTITIONS, k=rng.randint(1, 3))
         ]
+        for home, records in self.flows.some():
+            requests.insert(len(requests) // 2, self._request(home, records))
         if rng.random() < 0.3:
             requests.insert(rng.randint(0, len(requests)), rng.choice(self._sent + requests))
         return requests
@@ -247,7 +266,7 @@ class Records:
     def closing(self, home: int) -> list[Record]:
         now_ms, records = self._model.now_ms, []
         for txn, entry in self._model.transactions.items():
-            if partition_of(txn) == home and not entry.ended:
+            if partition_of(txn) == home and not (entry.ended or entry.asleep or entry.wakes):
                 ending = [self._decided(txn), Ended(txn, now_ms)]
                 records += (
                     ending if self._rng.random() < 0.8 else [Parked(txn, "", "E_X", "", now_ms)]
@@ -304,6 +323,52 @@ class Records:
         return self._model.now_ms + self._rng.choices([0, -2 * DAY_MS, DAY_MS], [30, 1, 1])[0]
 
 
+class FlowTraffic:
+    """Draws the records of flows: mostly the next one, and often a repeated, early or late one."""
+
+    def __init__(self, rng: Random, model: LogModel, records: Records) -> None:
+        self._rng, self._model, self._records = rng, model, records
+
+    def some(self) -> list[tuple[int, list[Record]]]:
+        rng, known = self._rng, self._model.transactions
+        flows = [txn for txn, entry in known.items() if entry.begun.is_flow]
+        going = [txn for txn in flows if not known[txn].ended]
+        if not going or rng.random() < 0.15:
+            first = self._begun()
+            return [(partition_of(first.transaction), [first, *self._next(first.transaction, 0)])]
+        chosen = rng.choices(rng.choice([going, going, going[-2:], flows]), k=2)
+        return [(partition_of(txn), self._next(txn, len(known[txn].stages))) for txn in chosen]
+
+    def _begun(self) -> Begun:
+        home, now_ms = self._rng.choice(PARTITIONS), self._model.now_ms
+        txn = make_id(now_ms, home, self._model.owners[home][1], len(self._records.ids))
+        self._records.ids.append(txn)
+        self._records.keys.append(txn)
+        saga = self._rng.choice(SAGAS)
+        return Begun(txn, txn, b"x" * 16, saga, 1, b"", now_ms, now_ms + 9, 9, is_flow=True)
+
+    def _next(self, txn: str, stages: int) -> list[Record]:
+        rng, now_ms, records = self._rng, self._model.now_ms, []
+        for _ in range(rng.randint(1, 4)):
+            event, item = rng.choice([("ok", ""), ("ok", "é\0"), ("no", "")])
+            wait = FlowWait(event, item, now_ms, now_ms + rng.choice([0, 0, 2_000, 2 * DAY_MS]))
+            number = max(stages + rng.choice([0, 0, 0, -1, 1]), 0)
+            decision = rng.choice(list(Decision))
+            choices = {
+                8: Staged(txn, number, now_ms, [], [], rng.choice([wait, wait, None])),
+                7: Woken(txn, number - 1, now_ms, rng.random() < 0.5),
+                4: Signalled(txn, event, item, rng.choice([b"a", b"b"]), "who", now_ms),
+                0.7: Decided(txn, decision, now_ms, "E_X" * decision, execution=5, commits=["pay"]),
+                1.5: Ended(txn, now_ms),
+                0.5: Act(txn, ActKind.CANCEL, "who", "", now_ms),
+                0.4: Parked(txn, "", rng.choice(["", "E_X"]), "", now_ms),
+                1: CancelledKey(txn[:-10] + "f" * 10, txn, now_ms),
+            }
+            records += rng.choices(list(choices.values()), list(choices))
+            stages += isinstance(records[-1], Staged) and number == stages
+        return records
+
+
 def id_of(stored) -> str:
     return stored.begun.transaction
 
@@ -321,6 +386,15 @@ def _check_reader(reader, expected: list) -> None:
         reader.resolved(),
         {id_of(one): one.resolved for one in expected if one.resolved},
     )
+    sleepers = [one for one in expected if one.flow and one.flow.wait]
+    found = reader.find(TransactionQuery(sleeping=True, limit=10_000))
+    same("waits", [one.wait for one in reversed(found)], [one.flow.wait for one in sleepers])
+    same("sleepers", reader.sleeper_counts(), Counter((one.begun.saga, 1) for one in sleepers))
+    for sleeping in (None, False):
+        found = reader.find(TransactionQuery(state="open", sleeping=sleeping, limit=10_000))
+        wanted = [one for one in expected if sleeping is None or one not in sleepers]
+        ids = [id_of(one) for one in wanted if not one.ended_ms]
+        same("open", [one.transaction for one in reversed(found)], ids)
     found = reader.find(TransactionQuery(saga=SAGAS[1], limit=10_000))
     same(
         "found",

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.ids import began_ms_of, epoch_of, oldest_id, partition_of
-from raytx.orchestrator.core.messages import ActKind
+from raytx.orchestrator.core.messages import ActKind, Committing
 from raytx.orchestrator.core.records import (
     NOTHING_PAUSED,
     Act,
@@ -22,14 +22,20 @@ from raytx.orchestrator.core.records import (
     CancelledKey,
     Decided,
     Decision,
+    DueRequest,
+    DueSleeper,
     Ended,
+    FlowRecords,
     Parked,
     Pause,
     Pauses,
     Record,
     Resolved,
+    Signalled,
+    Staged,
     State,
     StoredTransaction,
+    Woken,
 )
 
 
@@ -47,6 +53,24 @@ class Entry:
     progress: bool = True
     resolved: dict[str, Resolved] = field(default_factory=dict)
     waits: dict[str, Parked] = field(default_factory=dict)
+    stages: list[Staged] = field(default_factory=list)
+    wakes: list[Woken] = field(default_factory=list)
+    events: dict[tuple[str, str], Signalled] = field(default_factory=dict)
+    # The event and item that it sleeps for, and those whose last wait has timed out
+    asleep: tuple[str, str] | None = None
+    closed: set[tuple[str, str]] = field(default_factory=set)
+
+    @property
+    def wake_ms(self) -> int | None:
+        if self.asleep is None:
+            return None
+        if self.decided:
+            return 0
+        return 1 if self.asleep in self.events else self.stages[-1].wait.until_ms
+
+    @property
+    def in_memory(self) -> bool:
+        return not self.asleep and (not self.ended or self.unsettled)
 
     @property
     def unsettled(self) -> bool:
@@ -105,7 +129,7 @@ class LogModel:
             )
         found = []
         for txn, entry in sorted(self.transactions.items()):
-            if (entry.ended and not entry.unsettled) or partition_of(txn) not in partitions:
+            if not entry.in_memory or partition_of(txn) not in partitions:
                 continue
             if partition_of(txn) in taken and not entry.ended:
                 entry.recoveries = (0 if entry.progress else entry.recoveries) + has_crashed
@@ -126,8 +150,28 @@ class LogModel:
 
     def highest_watermark_ms(self, retention_ms: int) -> int:
         """Return how far the watermark may rise now."""
-        holding = [t for t, e in self.transactions.items() if not e.ended and not e.parked]
+        holding = [
+            t
+            for t, e in self.transactions.items()
+            if not (e.ended or e.parked or e.asleep or e.wakes)
+        ]
         return max(self.watermark_ms, min([self.now_ms - retention_ms, *map(began_ms_of, holding)]))
+
+    def due(self, request: DueRequest) -> list[DueSleeper]:
+        found = sorted(
+            (e.wake_ms, t, len(e.stages) - 1)
+            for t, e in self.transactions.items()
+            if e.asleep and e.wake_ms <= request.now_ms and partition_of(t) in request.partitions
+        )
+        cancelled = sum(not wake_ms for wake_ms, _, _ in found)
+        return [DueSleeper(*one[1:]) for one in found[: cancelled + request.limit]]
+
+    def committing(self) -> list[Committing]:
+        return [
+            Committing(t, e.decided.execution, e.decided.commits)
+            for t, e in sorted(self.transactions.items())
+            if e.in_memory and e.decided and e.decided.decision is Decision.COMMIT
+        ]
 
     def expired(self, before_ms: int) -> set[str]:
         """Return the transactions that began and ended before a time, and are settled."""
@@ -145,15 +189,14 @@ class LogModel:
         """Publish the transactions that were open below the watermark since it last rose."""
         oldest = oldest_id(self.watermark_ms)
         self.published.update(
-            txn
-            for txn, entry in self.transactions.items()
-            if (not entry.ended or entry.unsettled) and txn < oldest
+            txn for txn, entry in self.transactions.items() if entry.in_memory and txn < oldest
         )
         return sorted(self.published)
 
     def stored(self, txn: str) -> StoredTransaction:
         """Return a transaction as the log returns it."""
         entry = self.transactions[txn]
+        flow = FlowRecords([*entry.stages], [*entry.wakes], [*entry.events.values()], entry.wake_ms)
         return StoredTransaction(
             entry.begun,
             self._state(entry),
@@ -163,6 +206,7 @@ class LogModel:
             entry.recoveries,
             list(entry.resolved.values()),
             [] if entry.ended else list(entry.waits.values()),
+            flow=flow if entry.begun.is_flow else None,
         )
 
     def _record(self, incarnation: str, epoch: int, record: Record) -> AppendResult:
@@ -178,12 +222,15 @@ class LogModel:
         entry = self.transactions.get(record.transaction)
         if entry is None or (isinstance(record, Ended) and entry.decided is None):
             return AppendResult(AppendStatus.UNKNOWN)
-        if isinstance(record, (Resolved, Act)):
-            return (
-                self._resolved(entry, record)
-                if isinstance(record, Resolved)
-                else self._acted(entry, record)
-            )
+        rules = {
+            Resolved: self._resolved,
+            Act: self._acted,
+            Staged: self._staged,
+            Woken: self._woken,
+            Signalled: self._signalled,
+        }
+        if type(record) in rules:
+            return rules[type(record)](entry, record)
         if (
             isinstance(record, Parked)
             and not record.is_wait
@@ -204,7 +251,7 @@ class LogModel:
             if entry.decided is None:
                 entry.decided, entry.progress = record, True
         elif isinstance(record, Ended):
-            entry.ended, entry.parked = self._end_ms(record.at_ms), {}
+            entry.ended, entry.parked, entry.asleep = self._end_ms(record.at_ms), {}, None
         elif record.is_wait:
             entry.waits.pop(record.step, None)
             entry.waits |= {record.step: record} if record.message else {}
@@ -243,6 +290,38 @@ class LogModel:
             self.acts.append(record)
             entry.progress = True
         return AppendResult(AppendStatus.STORED)
+
+    def _staged(self, entry: Entry, record: Staged) -> AppendResult:
+        if record.number < len(entry.stages) and not entry.ended:
+            return AppendResult(AppendStatus.STORED)
+        if entry.decided or entry.asleep or record.number > len(entry.stages):
+            return AppendResult(AppendStatus.REFUSED, entry.decided)
+        entry.stages.append(record)
+        entry.progress = True
+        if record.wait:
+            entry.asleep = record.wait.event, record.wait.item
+            entry.closed.discard(entry.asleep)
+        return AppendResult(AppendStatus.STORED)
+
+    def _woken(self, entry: Entry, record: Woken) -> AppendResult:
+        if entry.ended:
+            return AppendResult(AppendStatus.REFUSED, entry.decided)
+        if entry.asleep and record.stage == len(entry.stages) - 1 and entry.wake_ms <= record.at_ms:
+            entry.wakes.append(replace(record, by_event=entry.asleep in entry.events))
+            entry.closed.add(entry.asleep)
+            entry.asleep, entry.recoveries, entry.progress = None, 0, True
+        if entry.asleep or record.stage not in [one.stage for one in entry.wakes[-1:]]:
+            return AppendResult(AppendStatus.REFUSED)
+        return AppendResult(AppendStatus.STORED, stored=self._bound(record.transaction))
+
+    def _signalled(self, entry: Entry, record: Signalled) -> AppendResult:
+        name = record.event, record.item
+        if name not in entry.events:
+            if entry.decided or name in entry.closed or not entry.begun.is_flow:
+                return AppendResult(AppendStatus.REFUSED, entry.decided)
+            entry.events[name], entry.progress = record, True
+        is_same = entry.events[name].body == record.body
+        return AppendResult(AppendStatus.STORED if is_same else AppendStatus.CONFLICT)
 
     def _begun(self, record: Begun) -> AppendResult:
         bound = self.keys.get(record.key)

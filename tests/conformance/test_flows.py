@@ -1,0 +1,145 @@
+"""The log's rules for stages, waits, events and the retention of sleepers, on every engine."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from conformance.flow_log import WEEKS_MS, FlowLog, event, step, wait
+from raytx.orchestrator.core.records import Ended, Woken
+from raytx.orchestrator.limits import FLOW_BYTES_MAX
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.transaction_log.append import EVENTS_MAX
+from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
+from unit.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided, only
+
+LATER = NOW + 10 * DAY
+
+
+@pytest.fixture(params=["memory", "sqlite", "postgres"])
+def log(request, engine):
+    one = engine(request.param)
+    found = FlowLog(lambda _: one.open_log())
+    found.engine = one
+    yield found
+    found.store.close()
+
+
+def test_stages_are_stored_once_in_order_and_before_the_decision(log) -> None:
+    txn = log.flow()
+    assert log.says(step(txn), step(txn), step(txn, 2)) == ["STORED", "STORED", "REFUSED"]
+    log.reopen()
+    assert log.says(step(txn), step(txn, 1), decided(txn, ABORT)) == ["STORED"] * 3
+    late = only(log.append(step(txn, 2)))
+    assert (late.status.name, late.decided) == ("REFUSED", decided(txn, ABORT))
+    assert only(log.take("second").open).flow.stages == [step(txn), step(txn, 1)]
+
+
+def test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it(log) -> None:
+    (txn,) = log.sleepers(1)
+    assert (log.due(), log.says(Woken(txn, 1, NOW))) == ([], ["REFUSED"])
+    assert log.says(event(txn, item="other"), event(txn)) == ["STORED", "STORED"]
+    log.reopen()
+    assert (log.take().open, log.store.open_count, log.due()) == ([], 0, [txn])
+    log.sequence = 100
+    assert log.says(Woken(txn, 0, NOW)) == ["REFUSED"]
+    first, again = (only(log.append(Woken(txn, 1, NOW))) for _ in range(2))
+    assert first == again
+    assert first.stored.flow.wakes == [Woken(txn, 1, NOW, by_event=True)]
+    assert (log.take().open, log.due()) == ([first.stored], [])
+
+
+def test_the_first_event_wins_even_after_the_end(log) -> None:
+    txn = log.flow()
+    assert log.says(event(txn), wait(txn)) == ["STORED", "STORED"]
+    assert log.due() == [txn]
+    log.append(Woken(txn, 0, NOW), decided(txn, COMMIT), Ended(txn, NOW))
+    sent = event(txn), event(txn, b"no"), event(txn, item="new"), event(log.id())
+    assert log.says(*sent) == ["STORED", "CONFLICT", "REFUSED", "UNKNOWN"]
+    assert log.says(event(log.begin("a saga"))) == ["REFUSED"]
+
+
+def test_a_timeout_refuses_the_event_until_the_next_wait_for_it(log) -> None:
+    txn = log.flow()
+    log.append(wait(txn, 0, NOW + 5))
+    assert (log.due(NOW + 4), log.due(NOW + 5)) == ([], [txn])
+    woken = only(log.append(Woken(txn, 0, NOW + 5, by_event=True)))
+    assert not woken.stored.flow.wakes[0].by_event
+    assert log.says(event(txn), wait(txn, 1), event(txn)) == ["REFUSED", "STORED", "STORED"]
+
+
+def test_cancelled_sleepers_are_due_beyond_the_limit_and_events_precede_timeouts(log) -> None:
+    timed_out, signalled, cancelled = log.sleepers(3)
+    log.append(event(signalled), decided(cancelled, ABORT))
+    assert log.due(NOW + WEEKS_MS, 0) == [cancelled]
+    assert log.due(NOW + WEEKS_MS, 1) == [cancelled, signalled]
+    assert log.due(NOW + WEEKS_MS) == [cancelled, signalled, timed_out]
+    assert only(log.append(Woken(cancelled, 1, NOW))).stored.decided == decided(cancelled, ABORT)
+
+
+def test_a_full_disk_refuses_events_but_not_stages(log) -> None:
+    txn = log.flow()
+    log.append(event(txn))
+    with patch.object(log.store.tables, "has_room", return_value=False):
+        sent = event(txn, item="new"), event(txn), step(txn), wait(txn, 1)
+        assert log.says(*sent) == ["FULL", "STORED", "STORED", "STORED"]
+
+
+def test_the_events_of_a_flow_are_limited(engine) -> None:
+    one = engine("memory")
+    log = FlowLog(lambda _: one.open_log())
+    large, many = log.flow(), log.flow()
+    sent = event(large, bytes(FLOW_BYTES_MAX)), event(large, item="more")
+    assert log.says(*sent) == ["STORED", "TOO_LARGE"]
+    sent = (event(many, item=str(number)) for number in range(EVENTS_MAX + 1))
+    assert log.says(*sent) == ["STORED"] * EVENTS_MAX + ["TOO_LARGE"]
+
+
+def test_a_sleeper_outlives_the_retention_and_is_exempt_from_its_wake_on(log) -> None:
+    txn, other = log.sleepers(2)
+    log.append(decided(gone := log.begin("gone"), COMMIT), Ended(gone, NOW))
+    log.purge(LATER)
+    before = log.reply(event(txn), now_ms=LATER)
+    assert (before.watermark_ms, before.exempt) == (LATER - 1_000, [])
+    assert log.store.tables.stored([gone]) == []
+    woken = log.reply(Woken(txn, 1, LATER), now_ms=LATER)
+    assert (woken.watermark_ms, woken.exempt) == (before.watermark_ms, [txn])
+    assert only(woken.results).stored.flow.stages == [step(txn), wait(txn, 1)]
+    # It does not hold the watermark back, also after a restart
+    log.reopen()
+    risen = log.reply(now_ms=LATER + DAY)
+    assert (risen.watermark_ms, risen.exempt) == (LATER + DAY - 1_000, [txn])
+    # It leaves the list only when the watermark rises
+    assert log.reply(wait(txn, 2), now_ms=LATER + DAY).exempt == [txn]
+    assert log.reply(Woken(txn, 2, LATER), now_ms=LATER + DAY).exempt == [txn]
+    log.append(decided(txn, COMMIT), Ended(txn, LATER + DAY), now_ms=LATER + DAY)
+    log.purge(LATER + 3 * DAY)
+    assert [one.begun.transaction for one in log.store.tables.stored([txn, other])] == [other]
+    if reader := log.engine.read_log():
+        assert (reader.verify(), len(list(reader.records()))) == ([], 3)
+        reader.close()
+
+
+def test_a_held_watermark_yields_before_the_exempt_list_grows_long(log) -> None:
+    ids = log.sleepers(ENDED_EXEMPT_MAX + 1)
+    holding = log.begin("slow", NOW + DAY)
+    for txn in ids:
+        records = decided(txn, ABORT), Woken(txn, 1, LATER)
+        held = log.reply(*records, now_ms=LATER)
+    log.append(*(Ended(txn, LATER) for txn in ids), now_ms=LATER)
+    assert (held.watermark_ms, held.exempt) == (NOW + DAY, ids)
+    risen = log.reply(now_ms=LATER + 1_000)
+    assert (risen.watermark_ms, risen.exempt) == (NOW + DAY + 1, [holding])
+
+
+def test_only_the_owner_of_the_log_gives_a_position(log) -> None:
+    txn = log.begin("open")
+    stamp = log.reply(decided(txn, COMMIT), now_ms=NOW).stamp
+    position, taken = log.store.position(), log.take()
+    assert (position.sequence, position.history) == (stamp, taken.history)
+    assert (taken.stamp, [one.transaction for one in position.committing]) == (2, [txn])
+    if log.engine.has_zombies:
+        log.engine.open_log().close()
+        with pytest.raises(SupersededError):
+            log.store.position()
