@@ -131,9 +131,13 @@ class SqlLogTables(LogTables):
     def recover(self) -> LogMemory:
         sql = self.sql
         try:
+            # In two steps: as a join, PostgreSQL may read all transactions to find these few
+            unsettled = sorted({txn for (txn,) in sql.rows(UNSETTLED)})
             return LogMemory(
-                self._held(f"{self._OPEN_HINT} WHERE t.ended_sequence = 0"),
-                self._held(f"WHERE t.txn IN ({UNSETTLED}) AND t.ended_sequence > 0"),
+                self._held(sql.rows(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0")),
+                self._held(
+                    sql.rows_in(f"{_HELD} WHERE t.ended_sequence > 0 AND t.txn IN", unsettled)
+                ),
                 {row[0]: Owner(*row[1:]) for row in sql.rows("SELECT * FROM partitions")},
                 {row[0]: ShardProgress(*row[1:]) for row in sql.rows("SELECT * FROM shards")},
                 {row[0]: row[1:] for row in sql.rows("SELECT * FROM stores")},
@@ -193,9 +197,8 @@ class SqlLogTables(LogTables):
                     raise self.damaged(f"record {expected} is damaged")
                 expected -= 1
 
-    def _held(self, which: str) -> dict[str, OpenTransaction]:
-        rows = self.sql.rows(f"{_HELD} {which} ORDER BY t.txn")
-        found = {txn: self._open(txn, columns) for txn, *columns in rows}
+    def _held(self, rows: list[Columns]) -> dict[str, OpenTransaction]:
+        found = {txn: self._open(txn, columns) for txn, *columns in sorted(rows)}
         for txn, records in load_resolved(self.sql, list(found)).items():
             found[txn].resolved = {record.step: record for record in records}
         query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"

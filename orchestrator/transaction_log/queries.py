@@ -17,7 +17,7 @@ import msgspec
 
 from raytx.orchestrator.core.ids import is_id, oldest_id
 from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import Parked, State
+from raytx.orchestrator.core.records import WAKE_CANCELLED, Parked, State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.log_rows import (
@@ -61,8 +61,6 @@ COLUMNS = (
 )
 # SQLite uses a partial index only where the query repeats its condition.
 _BUSINESS_KEY = "business_key = ? AND business_key != ''"
-# These two find the transactions that have not ended, each by its own index
-_AWAKE, _SLEEPING = "ended_sequence = 0", "txn IN (SELECT txn FROM sleepers)"
 _CONDITIONS = {
     "saga": "saga = ?",
     "code": "code = ?",
@@ -445,8 +443,18 @@ def _parts(query: TransactionQuery) -> list[Conditions]:
     """Conditions that separate sleepers from other transactions, where that lets an index work."""
     if not _is_unfinished(query):
         return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
-    texts = {None: (_AWAKE, _SLEEPING), False: (_AWAKE,), True: (_SLEEPING,)}[query.sleeping]
+    awake, asleep = "ended_sequence = 0", _sleeper_condition(query)
+    texts = {None: (awake, asleep), False: (awake,), True: (asleep,)}[query.sleeping]
     return [[(text, [])] for text in texts]
+
+
+def _sleeper_condition(query: TransactionQuery) -> str:
+    """Select sleepers in a way that does not read all of them to find a few."""
+    if query.key or query.business_key or query.parked:
+        return f"ended_sequence = {ASLEEP}"
+    if query.state in (None, "", "open", "preparing"):
+        return "txn IN (SELECT txn FROM sleepers)"
+    return f"txn IN (SELECT txn FROM sleepers WHERE wake_ms = {WAKE_CANCELLED})"  # noqa: S608 - constant
 
 
 def _parked_rows(sql: Snapshot, query: TransactionQuery, only: Conditions) -> Iterator[Row]:

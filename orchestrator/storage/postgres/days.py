@@ -2,7 +2,8 @@
 
 A row belongs to the day (UTC) of its transaction's id. A day is created by the first turn that
 needs it, which no reader holds up. An expired day is dropped; if a few of its rows have to stay,
-such as those of a parked transaction, smaller partitions with those rows replace it.
+such as those of a parked transaction, smaller partitions with those rows replace it. If
+many stay, as those of sleeping flows do, the others are deleted instead.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -28,7 +29,8 @@ DAY_MS: Final = 86_400_000
 # A day has a whole number of the time index's buckets
 _BUCKETS_A_DAY: Final = DAY_MS // 256
 # Examining a day reads all its kept rows, of which sleeping flows can leave very many
-_PAUSE_MS_PER_1000_KEPT: Final = 30_000
+MANY_KEPT: Final = 1_000
+_PAUSE_MS_PER_MANY_KEPT: Final = 30_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
 
 
@@ -69,16 +71,24 @@ class Rewrites:
         if not kept:
             self._last_ms.pop(day, None)
             return True
-        self._next_ms[day] = watermark_ms + len(kept) // 1_000 * _PAUSE_MS_PER_1000_KEPT
+        self._next_ms[day] = watermark_ms + len(kept) // MANY_KEPT * _PAUSE_MS_PER_MANY_KEPT
         is_recent = watermark_ms < self._last_ms.get(day, 0) + DAY_MS
         if not connection.rows(
-            f"SELECT txn FROM {partition} WHERE txn NOT IN (SELECT unnest(?::text[])) "
+            f"SELECT txn FROM {partition} WHERE {none_of('txn', 'text')} "
             "ORDER BY txn OFFSET ? LIMIT 1",
             [array("text", kept), len(kept) - 1 if is_recent else 0],
         ):
             return False
         self._last_ms[day] = watermark_ms
         return True
+
+
+def none_of(column: str, kind: str) -> str:
+    """The condition that a column has none of an array's values; for use in `unless_read`.
+
+    PostgreSQL 14 would compare every row with every value if this were written with `<> ALL`.
+    """
+    return f"({column} = ANY(?::{kind}[])) IS FALSE"
 
 
 def days_of(transactions: Iterable[str]) -> set[int]:
@@ -122,8 +132,13 @@ def create_partitions(
 
 def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[str, Kept]) -> None:
     """Drop a day's partitions but for some rows of each table, in the caller's transaction."""
-    connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
     old = suffix_of(connection, store, day)
+    if _is_mostly_kept(connection, old, kept):
+        for table, (column, kind, values) in kept.items():
+            query = f"DELETE FROM {table}{old} WHERE {none_of(column, kind)}"
+            connection.rows(query, [array(kind, values)])
+        return
+    connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
     if not any(one.values for one in kept.values()):
         connection.script(f"DROP TABLE {', '.join(table + old for table in kept)}")
         connection.rows(f"DELETE FROM days {_THE_DAY}", [store.number, day])
@@ -151,6 +166,13 @@ def unless_read(connection: Connection) -> Iterator[None]:
             "SET LOCAL lock_timeout = '200ms'; SET LOCAL plan_cache_mode = force_custom_plan"
         )
         yield
+
+
+def _is_mostly_kept(connection: Connection, suffix: str, kept: Mapping[str, Kept]) -> bool:
+    """Whether deleting the other rows is much quicker than copying the kept ones."""
+    table, (_, _, values) = next(iter(kept.items()))
+    query = f"SELECT 1 FROM {table}{suffix} OFFSET ? LIMIT 1"
+    return len(values) >= MANY_KEPT and not connection.rows(query, [3 * len(values)])
 
 
 def _attach(connection: Connection, table: str, suffix: str, day: int) -> None:

@@ -14,6 +14,7 @@ from raytx.orchestrator.storage.postgres.days import (
     bounds_of,
     days_of,
     drop_day,
+    none_of,
     suffix_of,
     unless_read,
 )
@@ -117,7 +118,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         if not self._rewrites.is_due(connection, partition, ids, day, watermark_ms):
             return False
         others, values = (
-            "txn >= ? AND txn < ? AND txn NOT IN (SELECT unnest(?::text[]))",
+            f"txn >= ? AND txn < ? AND {none_of('txn', 'text')}",
             [*bounds_of(day), array("text", ids)],
         )
         # Below the base, records may have gaps

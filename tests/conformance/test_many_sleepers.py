@@ -1,0 +1,140 @@
+"""Sleepers cost the log no memory and no work; SLEEPERS=100000 makes a long run."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from conformance.flow_log import FlowLog, event
+from raytx.orchestrator.admin.backup import back_up, loaded
+from raytx.orchestrator.core.records import DueRequest, Ended, Woken
+from raytx.orchestrator.storage.contents import digest_of
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.days import MANY_KEPT
+from raytx.orchestrator.storage.sqlite.disk import RealFiles
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.storage.tables import ServiceChanges, lock_row
+from raytx.orchestrator.transaction_log.reader import LogReader
+from unit.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, begun, decided, only
+
+SLEEPERS = int(os.environ.get("SLEEPERS", MANY_KEPT + 100))
+_ROWS_READ = """
+SELECT ((SELECT sum(seq_tup_read) FROM pg_stat_user_tables WHERE schemaname = current_schema())
+    + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE schemaname = current_schema())
+)::int"""
+
+
+class CountedSqlite(RealFiles):
+    """Counts the instructions of SQLite's virtual machine."""
+
+    def __init__(self, place) -> None:
+        self._path, self._count = place.log_path, 0
+
+    def connect(self, path, mode):
+        connection = super().connect(path, mode)
+        connection.set_progress_handler(self._tick, 100)
+        return connection
+
+    def open_log(self, run: str):
+        return SqliteLogTables(self._path, run, files=self)
+
+    def work(self, _log) -> int:
+        return self._count
+
+    def _tick(self) -> None:
+        self._count += 1
+
+
+class CountedPostgres:
+    """Counts the rows and index entries that the server reads."""
+
+    def __init__(self, place) -> None:
+        self.open_log = place.open_log
+
+    def work(self, log) -> int:
+        log.store.tables.rows("SELECT pg_stat_force_next_flush()")
+        return log.store.tables.value(_ROWS_READ)
+
+
+def new_place(data: Path | str):
+    place = place_at(data)
+    place.prepare()
+    place.create_stores(["stock"])
+    return place
+
+
+@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+def test_orders_and_a_restart_take_the_same_work_beside_sleepers(
+    name, request, monkeypatch
+) -> None:
+    # These two checks at the start are bounded, and the same in any log that is long enough
+    monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.QUICK_CHECK_BYTES_MAX", 0)
+    monkeypatch.setattr("raytx.orchestrator.storage.sql_tables.TAIL_RECORDS", 100)
+    is_sqlite = name == "sqlite"
+    data = request.getfixturevalue("tmp_path" if is_sqlite else "postgres_url")
+    counted = (CountedSqlite if is_sqlite else CountedPostgres)(new_place(data))
+    log = FlowLog(counted.open_log, 7 * DAY)
+
+    def work() -> int:
+        before = counted.work(log)
+        log.reopen()
+        assert log.take().open == log.store.due(DueRequest([7], NOW, 10)) == []
+        log.sequence = log.counter
+        ids = [log.id() for _ in range(200)]
+        log.append(*(begun(txn, txn) for txn in ids))
+        log.append(*(decided(txn, COMMIT) for txn in ids))
+        reply = log.reply(*(Ended(txn, NOW) for txn in ids), now_ms=NOW)
+        assert (log.store.open_count, reply.exempt, log.store.may_be_due(NOW)) == (0, [], False)
+        return counted.work(log) - before
+
+    work()
+    without = work()
+    log.sleepers(SLEEPERS)
+    # The first scan of PostgreSQL's index of open transactions removes their old entries
+    work()
+    assert 0 < work() <= 1.1 * without
+    log.store.close()
+
+
+def test_an_expired_day_of_sleepers_is_not_copied(postgres_url) -> None:
+    log = FlowLog(new_place(postgres_url).open_log)
+    first, *others = log.sleepers(SLEEPERS)
+    log.append(decided(first, ABORT), Woken(first, 1, NOW), Ended(first, NOW))
+    log.purge(NOW + 3 * DAY)
+    assert log.store.tables.rows("SELECT rewrites FROM days") == [(0,)]
+    log.store.close()
+    with closing(LogReader(place_at(postgres_url).read_log())) as reader:
+        assert (reader.verify(), reader.by_key(first)) == ([], None)
+        assert sum(1 for _ in reader.records()) == 3 * len(others)
+        assert reader.sleeper_counts() == {("order", 1): len(others)}
+
+
+def test_sleepers_and_lock_rows_survive_copies_and_backups(tmp_path, postgres_url) -> None:
+    first = new_place(tmp_path / "first")
+    log = FlowLog(first.open_log)
+    asleep, signalled = log.sleepers(2)
+    log.append(event(signalled))
+    log.store.close()
+    lock = lock_row(asleep, "take", 1 << 55, 0, b"\0held")
+    with closing(first.open_service("stock", "run")) as tables:
+        tables.begin()
+        tables.write(ServiceChanges(locked=[lock]))
+        tables.commit()
+    server = place_at(postgres_url)
+    with loaded(first, server, lambda _: None):
+        back_up(server, tmp_path / "back", lambda *_: None)
+    back_up(place_at(tmp_path / "back"), tmp_path / "again", lambda *_: None)
+    for place in (server, place_at(tmp_path / "again")):
+        with first.read_all() as originals, place.read_all() as copies:
+            assert all(digest_of(k, one) == digest_of(k, copies[k]) for k, one in originals.items())
+        with closing(place.open_service("stock", "run")) as tables:
+            assert tables.lock_rows() == [lock]
+        log = FlowLog(place.open_log)
+        log.sequence = 100
+        log.append(event(asleep))
+        assert log.due() == [asleep, signalled]
+        assert only(log.append(Woken(signalled, 1, NOW))).stored.flow.wakes[0].by_event
+        log.store.close()
