@@ -6,10 +6,11 @@ import pickle
 import threading
 import time
 from array import array
-from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
+from raytx.loadgen.clients import measurements
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, Times, sum_tallies
@@ -174,19 +175,18 @@ def test_drivers_can_begin_together():
     assert client.times[0] * 1e9 >= begin_ns == driver.begin_ns
 
 
-def test_ticks_fall_on_half_seconds():
-    seen = []
-    Driver(
-        Slow(),
-        feed(),
-        concurrency=1,
-        patience_s=60,
-        times=Times(duration_s=1.4),
-        progress=lambda tally, in_flight: seen.append(time.perf_counter()),
-    ).run()
-    assert [round(b - a, 1) for a, b in pairwise(seen)][:2] == [0.5, 0.4] or round(
-        seen[1] - seen[0], 1
-    ) == 0.5
+def test_ticks_fall_on_half_seconds(monkeypatch):
+    now_ns = [7 * 10**8]
+    clock = SimpleNamespace(perf_counter_ns=lambda: now_ns[0], sleep=lambda _: None)
+    monkeypatch.setattr(measurements, "time", clock)
+    recorder = measurements.Recorder(frozenset(), 60, None)
+    recorder.begin(Times())
+    ticks_ms = []
+    # A late tick does not delay the following ones
+    for elapsed_ms in (100, 499, 730, 999, 1_000, 1_499, 1_500):
+        now_ns[0] = recorder.begin_ns + elapsed_ms * 10**6
+        ticks_ms += [elapsed_ms] if recorder.tick() else []
+    assert ticks_ms == [730, 1_000, 1_500]
 
 
 def test_the_line_says_rate_latency_reasons_and_recoveries():
