@@ -85,6 +85,7 @@ LAYERS = (
     "orchestrator.admin",
     "orchestrator.console",
     "orchestrator.serve",
+    "orchestrator.checkers",
     "orchestrator.testing",
     "orchestrator.cli",
     "loadgen.tables",

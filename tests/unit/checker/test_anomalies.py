@@ -8,7 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raytx.loadgen.checker.isolation import CYCLES_MAX, Access, Anomaly, Transaction, find_anomalies
+from raytx.orchestrator.checkers.anomalies import (
+    CYCLES_MAX,
+    Access,
+    Anomaly,
+    Transaction,
+    find_anomalies,
+)
 
 
 def txn(name, reads="", writes="", after="", aborted=False):
