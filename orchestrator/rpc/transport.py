@@ -18,6 +18,8 @@ from raytx.orchestrator.core.messages import CommandBatch, Inquiry
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendRequest,
+    DueRequest,
+    DueSleeper,
     LoadRequest,
     Pauses,
     StoredTransaction,
@@ -40,6 +42,7 @@ _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _STORED = msgspec.msgpack.Decoder(list[StoredTransaction])
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
+_DUE = msgspec.msgpack.Decoder(list[DueSleeper])
 _PAUSES = msgspec.msgpack.Decoder(Pauses)
 
 
@@ -86,6 +89,7 @@ class RemoteLog:
         self._append = make_port(LOG_ACTOR, "append")
         self._take = make_port(LOG_ACTOR, "take")
         self._load = make_port(LOG_ACTOR, "load")
+        self._due = make_port(LOG_ACTOR, "due")
         self._owner = make_port(LOG_ACTOR, "owner")
         self._pauses = make_port(LOG_ACTOR, "pauses")
         self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
@@ -113,6 +117,14 @@ class RemoteLog:
             IndefiniteError: the log did not answer.
         """
         return _STORED.decode(await self._load.call(encode(LoadRequest(keys, transactions))))
+
+    async def due(self, request: DueRequest) -> list[DueSleeper]:
+        """Return the sleepers to wake.
+
+        Raises:
+            IndefiniteError: the log did not answer.
+        """
+        return _DUE.decode(await self._due.call(encode(request)))
 
     async def pauses(self, payload: bytes = b"") -> Pauses:
         """Return what operators have paused.

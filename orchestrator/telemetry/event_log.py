@@ -50,6 +50,7 @@ EVENTS: Final = {
         "crashed": "a shard or the log restarts after an unexpected exception",
     },
     "ERROR": {
+        "flow_failed": "a flow's function raised an unexpected exception or broke a rule",
         "parked": "a step needs an operator",
         "quarantined": "a step or query has crashed or hung its service repeatedly, and is refused",
         "violation": "a message contradicts the ledger",
@@ -109,6 +110,7 @@ EVENTS: Final = {
     "DEBUG": {
         "step": "a service replied",
         "outcome": "an outcome was returned to a caller",
+        "restarted": "a lock conflict restarts a transaction's locking steps",
         "retry": "a step is being retried",
         "attempt_timeout": "an attempt timed out",
     },
