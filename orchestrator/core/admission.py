@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from pydantic import BaseModel
 
 from raytx.orchestrator.core import trace_context
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import KEY_BYTES_MAX
 from raytx.orchestrator.core.messages import SubmitRequest
 from raytx.orchestrator.core.records import Pause, Pauses
@@ -16,6 +18,31 @@ from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, has_control_chara
 
 # Nobody knows when an operator resumes what is paused
 PAUSED_RETRY_MS = 5_000
+
+
+class Needs(NamedTuple):
+    """The services on which the admission of a saga depends, in the order of its steps."""
+
+    # A pause of one refuses it
+    services: tuple[str, ...] = ()
+    # (service, operation): a full bulkhead refuses it
+    operations: tuple[tuple[str, str], ...] = ()
+    # An open circuit breaker refuses it. A flow has none, since it may have a fallback
+    required: tuple[str, ...] = ()
+
+
+NO_NEEDS = Needs()
+
+
+def needs_of(saga: Saga) -> Needs:
+    targets = saga.targets.values() if isinstance(saga, Flow) else ()
+    operations = dict.fromkeys((one.service, one.operation) for one in targets)
+    operations |= dict.fromkeys((step.service, step.operation) for step in saga.steps)
+    return Needs(
+        tuple(dict.fromkeys(service for service, _ in operations)),
+        tuple(operations),
+        tuple(dict.fromkeys(step.service for step in saga.prepares)),
+    )
 
 
 def newest(sagas: Iterable[Saga]) -> dict[str, Saga]:

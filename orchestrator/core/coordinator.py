@@ -2,7 +2,8 @@
 
 The coordinator keeps the shard's open transactions in memory and decides what happens next in them.
 Its parts do the work: `TwoPhaseCommit` moves a transaction forward, `Recovery` handles what comes
-from the log, `OperatorActions` what operators ask for.
+from the log, and `OperatorActions` what operators ask for. `FlowStages` runs flows, `Sleepers` puts
+them to sleep and wakes them, and `Signals` takes their events.
 
 There is no clock, randomness, I/O or logging in here. `now_ms` is Unix time that never runs
 backwards within a process: the shell adds monotonic time to a wall clock that it reads once.
@@ -13,8 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from raytx.orchestrator.core import admission
+from raytx.orchestrator.core import admission, inquiries
 from raytx.orchestrator.core.counters import Counts
+from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import (
     CoreCall,
     Effects,
@@ -27,6 +29,8 @@ from raytx.orchestrator.core.effects import (
     rejection,
     retry_message,
 )
+from raytx.orchestrator.core.executions import Executions, LockWaitReport, lock_waits
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.flow_control import (
     FLOW_CONTROL,
     BreakerReport,
@@ -34,16 +38,19 @@ from raytx.orchestrator.core.flow_control import (
     FlowControlPolicy,
     Overload,
 )
+from raytx.orchestrator.core.flow_progress import FlowProgress
+from raytx.orchestrator.core.flow_stages import FlowStages
 from raytx.orchestrator.core.ids import fingerprint_of, make_id, partition_of, partition_of_key
 from raytx.orchestrator.core.messages import (
     ActRequest,
     Command,
     Inquiry,
-    Kind,
     OutcomeMessage,
     OutcomeStatus,
     Reply,
+    SignalRequest,
     SubmitRequest,
+    Until,
 )
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.records import (
@@ -54,16 +61,23 @@ from raytx.orchestrator.core.records import (
     Begun,
     CancelledKey,
     Decided,
-    Decision,
+    DueSleeper,
     Ended,
+    FlowRecords,
     Parked,
     Pauses,
     Record,
     Resolved,
+    Signalled,
+    Staged,
+    State,
     StoredTransaction,
+    Woken,
 )
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.core.signals import Signals
+from raytx.orchestrator.core.sleepers import ABOUT_TO_WAKE, Sleepers
 from raytx.orchestrator.core.transaction import OpenTransactions, Stage, Timers, Transaction
 from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS, TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -77,12 +91,13 @@ class Coordinator:
     """The open transactions of the partitions that a shard owns.
 
     `services` needs to name only the deployed services that no saga uses. `external` has the
-    (service, operation) pairs that call other systems. The shell sets the attributes.
+    (service, operation) pairs that call other systems, and `serializable` the services whose steps
+    take locks. The shell sets the attributes.
 
     Attributes:
         watermark_ms: the log's retention watermark.
         clock_step_ms: how far the wall clock has been set since the start.
-        drain_until_ms: no transaction begins before this time.
+        drain_until_ms: no transaction begins, and no sleeper wakes, before this time.
         log_waits_for: why the log cannot reach its database, or "".
     """
 
@@ -93,6 +108,7 @@ class Coordinator:
         open_max: int,
         services: Iterable[str] = (),
         external: Collection[tuple[str, str]] = (),
+        serializable: Collection[str] = (),
         quarantine_after: int = 5,
         flow_control: FlowControlPolicy = FLOW_CONTROL,
         apply_wait_ms: int = APPLY_WAIT_MS,
@@ -102,20 +118,7 @@ class Coordinator:
         self.drain_until_ms = 0
         self.log_waits_for = ""
         self._newest = admission.newest(sagas.values())
-        # By saga, each in the order of its steps: its services, its operations with their services,
-        # and the services at which it prepares
-        self._services = {
-            saga.name: tuple({step.service: None for step in saga.steps})
-            for saga in self._newest.values()
-        }
-        self._operations = {
-            saga.name: tuple({(step.service, step.operation): None for step in saga.steps})
-            for saga in self._newest.values()
-        }
-        self._prepare_services = {
-            saga.name: tuple({step.service: None for step in saga.prepares})
-            for saga in self._newest.values()
-        }
+        self._needs = {name: admission.needs_of(saga) for name, saga in self._newest.items()}
         self._open_max = open_max
         # How many steps may wait for one service
         self._waiting_max = max(1, open_max // 2)
@@ -130,13 +133,14 @@ class Coordinator:
         self._timers = Timers()
         self._open = OpenTransactions()
         self._call = CoreCall()
+        self._delivery = Delivery(self._call, self._timers, flow_control)
+        shared = self._call, self._delivery, self._open
         self._protocol = TwoPhaseCommit(
-            self._call, self._timers, self._open, flow_control, apply_wait_ms
+            *shared, serializable=serializable, apply_wait_ms=apply_wait_ms
         )
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
         self._recovery = Recovery(
-            self._call,
-            self._open,
+            *shared,
             self._protocol,
             sagas,
             services=deployed,
@@ -147,6 +151,11 @@ class Coordinator:
         self._operator_actions = OperatorActions(
             self._call, self._open, self._protocol, self._recovery
         )
+        self._stages = FlowStages(self._call, self._delivery, self._protocol, self._recovery)
+        self._sleepers = Sleepers(
+            *shared, self._protocol, self._recovery, quota=max(1, open_max // 4)
+        )
+        self._signals = Signals(self._call, sagas)
 
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
         """Begin transactions, or join those that are already open under their keys."""
@@ -166,14 +175,9 @@ class Coordinator:
                 self._on_begun(record, result)
             elif isinstance(record, Decided):
                 self._on_decided(record, result)
-            elif isinstance(record, CancelledKey):
-                self._on_key_cancelled(record, result)
-            elif isinstance(record, Ended):
-                continue
-            elif isinstance(record, Parked) and result.status is _STORED:
-                self._recovery.on_parked(record)
-            elif isinstance(record, (Act, Resolved)):
-                self._operator_actions.on_appended(record, result)
+            elif not isinstance(record, Ended):
+                self._on_other_record(record, result)
+        self._ask_for_sleepers()
         return effects
 
     def receive(self, replies: Iterable[Reply], now_ms: int) -> Effects:
@@ -194,6 +198,8 @@ class Coordinator:
             if txn is not None and txn.armed_ms <= now_ms:
                 self._protocol.on_due(txn)
         self._recovery.tick()
+        self._sleepers.tick()
+        self._ask_for_sleepers()
         return effects
 
     def cancel(self, caller: ReplyTo, key: str, transaction: str, now_ms: int) -> Effects:
@@ -218,38 +224,83 @@ class Coordinator:
             self._call.append(CancelledKey(identity, key, self._call.wall_ms))
         return effects
 
-    def lookup(self, caller: ReplyTo, key: str, transaction: str, now_ms: int) -> Effects:
+    def lookup(
+        self,
+        caller: ReplyTo,
+        key: str,
+        transaction: str,
+        now_ms: int,
+        *,
+        fingerprint: bytes = b"",
+        until: Until = Until.OUTCOME,
+    ) -> Effects:
         """Report the outcome of a transaction when there is one; by id or, if empty, by key."""
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
+        subscriber = Subscriber(caller, fingerprint or None, until_accepted=until is Until.ACCEPTED)
         if txn is not None:
-            self._join(txn, Subscriber(caller, None))
+            self._join(txn, subscriber)
         else:
-            self._call.look_up(Lookup(Subscriber(caller, None), key, transaction))
+            self._call.look_up(Lookup(subscriber, key, transaction))
+        return effects
+
+    def signal(self, caller: ReplyTo, request: SignalRequest, now_ms: int) -> Effects:
+        """Store an event for a flow; by id or, if that is empty, by key."""
+        effects = self._start_call(now_ms)
+        txn = self._open.find(request.key, request.transaction)
+        if txn is None:
+            subscriber = Subscriber(caller, None)
+            self._call.look_up(Lookup(subscriber, request.key, request.transaction, None, request))
+        elif txn.stage is Stage.NEW:
+            self._call.ask_to_retry(caller, "the transaction is not durable yet")
+        else:
+            self._signals.signal(caller, request, txn.begun, txn.flow.records if txn.flow else None)
         return effects
 
     def loaded(self, lookup: Lookup, stored: StoredTransaction | None, now_ms: int) -> Effects:
         """The log has answered a `Lookup`; `stored` is None if it does not know the transaction."""
         effects = self._start_call(now_ms)
-        caller = lookup.subscriber.caller
-        if stored is not None:
-            self._recovery.answer(stored, [lookup.subscriber], self.watermark_ms)
-        elif lookup.default is not None:
-            self._call.answer(caller, lookup.default)
-        else:
+        caller, request = lookup.subscriber.caller, lookup.request
+        if stored is None:
             what = (
                 f"transaction {lookup.transaction}" if lookup.transaction else f"key {lookup.key!r}"
             )
-            self._call.reject(caller, ErrorCode.UNKNOWN, f"no {what} in the log")
+            unknown = rejection(caller, ErrorCode.UNKNOWN, f"no {what} in the log")
+            self._call.answer(caller, lookup.default or unknown)
+        elif isinstance(request, SignalRequest):
+            self._signals.signal(caller, request, stored.begun, stored.flow)
+        elif request is None or stored.flow is None or stored.decided is not None:
+            self._answer(stored, [lookup.subscriber])
+        elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:
+            self._operator_actions.act_on_sleeper(caller, request)
+        else:
+            self._call.ask_to_retry(caller, ABOUT_TO_WAKE)
         return effects
 
-    def inquire(self, inquiries: Iterable[Inquiry]) -> tuple[list[Command], list[Inquiry]]:
-        """Answer participants that hold prepared rows and have heard no decision.
+    def poll_sleepers(self, now_ms: int) -> Effects:
+        """Look for sleepers whose wait has timed out; call it regularly."""
+        effects = self._start_call(now_ms)
+        self._sleepers.poll()
+        self._ask_for_sleepers()
+        return effects
 
-        A row gets its commit or rollback if the transaction is decided, and nothing otherwise. It
-        gets nothing either while another step has to be rolled back first. If the transaction
-        waits on `NotYet` or for an operator, the row gets an empty prepare, which says that it is
-        not in doubt.
+    def wake(self, due: Sequence[DueSleeper], now_ms: int) -> Effects:
+        """The log has answered `Effects.due`."""
+        effects = self._start_call(now_ms)
+        self._sleepers.on_due(due if now_ms >= self.drain_until_ms else ())
+        self._ask_for_sleepers()
+        return effects
+
+    def wound(self, asked: Iterable[Inquiry], now_ms: int) -> Effects:
+        """Act on inquiries about lock rows before they are answered; a wound may restart one."""
+        effects = self._start_call(now_ms)
+        for inquiry in asked:
+            if inquiry.execution and (txn := self._open.by_id.get(inquiry.transaction)):
+                self._protocol.executions.on_inquiry(txn, inquiry)
+        return effects
+
+    def inquire(self, asked: Iterable[Inquiry]) -> tuple[list[Command], list[Inquiry]]:
+        """Answer participants that hold prepared steps or lock rows; see `inquiries`.
 
         Returns:
             The commands to send, and the inquiries about transactions that are not open here: look
@@ -257,26 +308,24 @@ class Coordinator:
         """
         commands: list[Command] = []
         absent: list[Inquiry] = []
-        for inquiry in inquiries:
+        for inquiry in asked:
             txn = self._open.by_id.get(inquiry.transaction)
             if txn is None:
                 absent.append(inquiry)
-            elif txn.decided is None and (txn.is_waiting or txn.stage is Stage.HELD):
-                commands.append(Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, ""))
-            elif txn.decided is not None and txn.may_finish(inquiry.step):
-                commands.append(self.command_for(inquiry, txn.decided.decision))
+            elif (command := inquiries.answer_open(txn, inquiry)) is not None:
+                commands.append(command)
         return commands, absent
 
-    def command_for(self, inquiry: Inquiry, decision: Decision) -> Command:
-        """The commit or rollback that answers an inquiry about a decided transaction."""
-        kind = Kind.COMMIT if decision is Decision.COMMIT else Kind.ROLLBACK
+    def answer_loaded(
+        self, inquiry: Inquiry, stored: StoredTransaction | None, watermark_ms: int
+    ) -> Command | None:
+        """Answer an inquiry with the log's copy of its transaction, or the lack of one."""
+        if (txn := self._open.by_id.get(inquiry.transaction)) is not None:
+            return inquiries.answer_open(txn, inquiry)
         epoch = self._open.epochs.get(partition_of(inquiry.transaction), 0)
-        txn = self._open.by_id.get(inquiry.transaction)
-        progress = txn.steps.get(inquiry.step) if txn is not None else None
-        resolved = (progress is not None and progress.resolved) or (
-            txn is not None and inquiry.step in txn.resolved_steps
-        )
-        return Command(inquiry.transaction, inquiry.step, kind, 0, epoch, "", resolved=resolved)
+        if stored is None:
+            return inquiries.answer_unknown(inquiry, epoch, watermark_ms)
+        return inquiries.answer_stored(stored, inquiry, epoch)
 
     def act(self, caller: ReplyTo, request: ActRequest, now_ms: int) -> Effects:
         effects = self._start_call(now_ms)
@@ -288,15 +337,16 @@ class Coordinator:
         effects = self._start_call(now_ms)
         if pauses.version > self._paused.pauses.version:
             self._paused = admission.Paused(pauses)
-            self._protocol.paused = self._paused.services
+            self._delivery.paused = self._paused.services
         return effects
 
     def take_partitions(
-        self, epochs: Mapping[int, int], stored: Iterable[StoredTransaction], now_ms: int
+        self, epochs: Mapping[int, int], stored: Sequence[StoredTransaction], now_ms: int
     ) -> Effects:
         """Own these partitions under their new epochs, and resume their open transactions."""
         effects = self._start_call(now_ms)
         self._open.epochs.update(epochs)
+        self._sleepers.count_recovered(stored)
         count = self._recovery.take_over(stored)
         self._call.log(
             LogEvent(
@@ -318,7 +368,7 @@ class Coordinator:
             self._hand_over(txn)
         for identity in [i for i in self._cancelling if partition_of(i) in gone]:
             self._call.ask_to_retry(self._cancelling.pop(identity).caller)
-        self._operator_actions.hand_over(gone)
+        self._hand_over_requests(gone)
         return effects
 
     @property
@@ -338,6 +388,20 @@ class Coordinator:
     @property
     def counts(self) -> Counts:
         return self._protocol.counts
+
+    @property
+    def executions(self) -> Executions:
+        return self._protocol.executions
+
+    @property
+    def lock_waits(self) -> list[LockWaitReport]:
+        """The steps that wait for a lock, the longest wait first."""
+        return lock_waits(self._open.by_id.values()) if self.executions.serializable else []
+
+    @property
+    def wakes(self) -> int:
+        """How many flows have woken since the process began."""
+        return self._sleepers.wakes
 
     @property
     def flow_control(self) -> FlowControl:
@@ -367,15 +431,15 @@ class Coordinator:
         """The sagas that are refused as overloaded, with the reason."""
         flow_control = self._protocol.flow_control
         if len(self._open) >= self._open_max:
-            return dict.fromkeys(self._services, _SHARD_IS_FULL)
+            return dict.fromkeys(self._needs, _SHARD_IS_FULL)
         if not self._open.waiting and not flow_control.may_find_overload(
             self._waiting_max, self._outside_max
         ):
             return {}
         return {
             saga: overload.why
-            for saga, services in self._prepare_services.items()
-            if (overload := self._overload_of(saga)) and not flow_control.is_down(services)
+            for saga, needs in self._needs.items()
+            if (overload := self._overload_of(saga)) and not flow_control.is_down(needs.required)
         }
 
     def _start_call(self, now_ms: int) -> Effects:
@@ -407,7 +471,7 @@ class Coordinator:
             return rejection(caller, ErrorCode.INVALID_KEY, problem)
         partition = partition_of_key(request.key)
         if partition not in self._open.epochs:
-            return retry_message(caller)
+            return retry_message(caller.number)
         if (refused := self._refusal(caller, request.saga)) is not None:
             return refused
         if request.saga not in self._overloads:
@@ -436,9 +500,9 @@ class Coordinator:
             return database_away(caller.number, self.log_waits_for)
         if self._call.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
-        flow_control = self._protocol.flow_control
+        flow_control, needs = self._protocol.flow_control, self._needs.get(saga, admission.NO_NEEDS)
         if flow_control.open_breakers and (
-            down := flow_control.find_down(self._prepare_services.get(saga, ()), self._call.now_ms)
+            down := flow_control.find_down(needs.required, self._call.now_ms)
         ):
             return rejection(
                 caller,
@@ -447,7 +511,7 @@ class Coordinator:
                 flow_control.retry_after_ms,
                 down,
             )
-        if self._paused and (why := self._paused.refusal_of(saga, self._services.get(saga, ()))):
+        if self._paused and (why := self._paused.refusal_of(saga, needs.services)):
             return rejection(caller, ErrorCode.PAUSED, why, admission.PAUSED_RETRY_MS)
         return None
 
@@ -456,7 +520,9 @@ class Coordinator:
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
         return self._protocol.flow_control.find_overload(
-            self._operations.get(saga, ()), self._waiting_max, self._outside_max
+            self._needs.get(saga, admission.NO_NEEDS).operations,
+            self._waiting_max,
+            self._outside_max,
         )
 
     def _new_transaction(
@@ -464,6 +530,7 @@ class Coordinator:
     ) -> Transaction:
         wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
+        flow = FlowProgress(FlowRecords()) if isinstance(saga, Flow) else None
         begun = Begun(
             self._new_id(partition),
             request.key,
@@ -476,8 +543,9 @@ class Coordinator:
             duration_ms,
             business_key,
             request.traceparent,
+            flow is not None,
         )
-        txn = Transaction(begun, saga, self._open.epochs[partition])
+        txn = Transaction(begun, saga, self._open.epochs[partition], flow)
         txn.deadline_ms = self._call.now_ms + duration_ms
         self._open.add(txn)
         return txn
@@ -500,6 +568,32 @@ class Coordinator:
             self._recovery.join(txn, [subscriber])
         else:
             self._call.reject_key_conflict(subscriber.caller, txn.id)
+
+    def _answer(self, stored: StoredTransaction, subscribers: list[Subscriber]) -> None:
+        """Answer callers with a transaction from the log; this never resumes a flow."""
+        has_ended = stored.state in (State.COMMITTED, State.ABORTED)
+        if stored.flow is None or has_ended or stored.begun.transaction in self._open.by_id:
+            self._recovery.answer(stored, subscribers, self.watermark_ms)
+        else:
+            self._sleepers.answer(stored, subscribers)
+
+    def _ask_for_sleepers(self) -> None:
+        if self._call.now_ms >= self.drain_until_ms:
+            self._sleepers.ask_if_due()
+
+    def _on_other_record(self, record: Record, result: AppendResult) -> None:
+        if isinstance(record, Staged):
+            self._on_staged(record, result)
+        elif isinstance(record, Woken):
+            self._sleepers.on_woken(record, result)
+        elif isinstance(record, Signalled):
+            self._on_signalled(record, result)
+        elif isinstance(record, CancelledKey):
+            self._on_key_cancelled(record, result)
+        elif isinstance(record, Parked) and result.status is _STORED:
+            self._recovery.on_parked(record)
+        elif isinstance(record, (Act, Resolved)):
+            self._operator_actions.on_appended(record, result)
 
     def _on_begun(self, record: Begun, result: AppendResult) -> None:
         txn = self._open.by_id.get(record.transaction)
@@ -528,10 +622,34 @@ class Coordinator:
             # The key is bound to another transaction
             assert result.stored is not None, result.status
             mine = [Subscriber(caller, record.fingerprint) for caller in txn.callers]
-            self._recovery.answer(result.stored, [*mine, *subscribers], self.watermark_ms)
+            self._answer(result.stored, [*mine, *subscribers])
 
-    def _on_decided(self, record: Decided, result: AppendResult) -> None:
+    def _on_staged(self, record: Staged, result: AppendResult) -> None:
         txn = self._open.by_id.get(record.transaction)
+        if txn is None:
+            return
+        if result.status is not _STORED:
+            self._on_decided(record, result)
+        elif record.wait is None:
+            self._stages.on_staged(txn, record)
+        else:
+            self._sleepers.on_asleep(txn, record, record.wait)
+
+    def _on_signalled(self, record: Signalled, result: AppendResult) -> None:
+        self._signals.on_appended(record, result)
+        if result.status is not _STORED:
+            return
+        txn = self._open.by_id.get(record.transaction)
+        if txn is None:
+            self._sleepers.ask_soon()
+        elif txn.flow is not None and not txn.flow.records.event(record.event, record.item):
+            txn.flow.records.events.append(record)
+
+    def _on_decided(self, record: Decided | Staged, result: AppendResult) -> None:
+        """The log has answered a decision, or refused a stage, with the decision that it has."""
+        txn = self._open.by_id.get(record.transaction)
+        if isinstance(record, Decided) and record.flow is not None:
+            self._sleepers.on_decided(record, result.decided)
         if txn is None:
             return
         if result.decided is None:
@@ -552,7 +670,7 @@ class Coordinator:
         if subscriber is None:
             return
         if result.status is AppendStatus.BOUND and result.stored is not None:
-            self._recovery.answer(result.stored, [subscriber], self.watermark_ms)
+            self._answer(result.stored, [subscriber])
             return
         if result.status is AppendStatus.FULL:
             self._call.reject_disk_full(subscriber.caller)
@@ -574,13 +692,17 @@ class Coordinator:
         """The log refused a stale epoch: have the shell find the partition's owner."""
         partition = partition_of(record.transaction)
         self._call.effects.fenced.add(partition)
-        self._operator_actions.hand_over({partition})
+        self._hand_over_requests({partition})
         cancelling = self._cancelling.pop(record.transaction, None)
         if cancelling is not None:
             self._call.ask_to_retry(cancelling.caller)
         txn = self._open.by_id.get(record.transaction)
         if txn is not None:
             self._hand_over(txn)
+
+    def _hand_over_requests(self, partitions: Collection[int]) -> None:
+        for part in (self._operator_actions, self._sleepers, self._signals):
+            part.hand_over(partitions)
 
     def _hand_over(self, txn: Transaction) -> None:
         """Forget a transaction that another shard owns, and have its callers ask there."""

@@ -11,14 +11,21 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raytx.orchestrator.core.messages import Command, OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.core.records import Record
+from raytx.orchestrator.core.messages import (
+    ActRequest,
+    Command,
+    OutcomeMessage,
+    OutcomeStatus,
+    SignalRequest,
+)
+from raytx.orchestrator.core.records import DueRequest, Record
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.user_code import context_maker
 
 # A successor serves some seconds later
 DRAINING_RETRY_MS = 1_000
 DATABASE_RETRY_MS = 1_000
+NOT_THE_OWNER = "this shard does not own the partition (yet)"
 
 
 @dataclass(slots=True)
@@ -32,6 +39,7 @@ class Effects:
         outcomes: already durable.
         fenced: partitions whose epoch was refused as stale: ask the log who owns them.
         withdrawn: (service, transaction, step) of commands to drop if they have not left yet.
+        due: to ask the log which sleepers are due; the answer goes to `Coordinator.wake`.
     """
 
     records: list[Record] = field(default_factory=list)
@@ -42,6 +50,7 @@ class Effects:
     log_events: list[LogEvent] = field(default_factory=list)
     fenced: set[int] = field(default_factory=set)
     withdrawn: list[tuple[str, str, str]] = field(default_factory=list)
+    due: DueRequest | None = None
 
     def include(self, other: Effects) -> None:
         """Add the effects of another call, so that the shell handles both at once."""
@@ -52,6 +61,7 @@ class Effects:
         self.withdrawn += other.withdrawn
         self.fenced |= other.fenced
         self.urgent |= other.urgent
+        self.due = self.due or other.due
         for service, commands in other.commands.items():
             self.commands[service] += commands
 
@@ -89,8 +99,12 @@ class CoreCall:
     def answer(self, caller: ReplyTo, message: OutcomeMessage) -> None:
         self.effects.outcomes.append((caller, message))
 
-    def ask_to_retry(self, caller: ReplyTo) -> None:
-        self.answer(caller, retry_message(caller))
+    def accept(self, caller: ReplyTo, transaction: str) -> None:
+        """Report that a transaction, or an event for it, is durable."""
+        self.answer(caller, OutcomeMessage(caller.number, transaction, OutcomeStatus.ACCEPTED))
+
+    def ask_to_retry(self, caller: ReplyTo, why: str = NOT_THE_OWNER) -> None:
+        self.answer(caller, retry_message(caller.number, why))
 
     def reject(self, caller: ReplyTo, code: str, message: str) -> None:
         self.answer(caller, rejection(caller, code, message))
@@ -121,6 +135,8 @@ class Subscriber(NamedTuple):
     # Of the input that was submitted; None (a lookup, a cancel) fits any transaction
     fingerprint: bytes | None
     cancel: bool = False
+    # It waits only until the transaction is durable
+    until_accepted: bool = False
 
     def fits(self, fingerprint: bytes) -> bool:
         """Whether the caller means the transaction with this fingerprint; an empty one fits any."""
@@ -136,6 +152,8 @@ class Lookup(NamedTuple):
     transaction: str
     # The answer if the log does not know the transaction; by default E_UNKNOWN
     default: OutcomeMessage | None = None
+    # What the caller wants done, if it does not only wait for the outcome
+    request: ActRequest | SignalRequest | None = None
 
 
 class LogEvent(NamedTuple):
@@ -197,13 +215,6 @@ def draining_rejection(caller: ReplyTo) -> OutcomeMessage:
     )
 
 
-def retry_message(caller: ReplyTo) -> OutcomeMessage:
+def retry_message(number: int, why: str = NOT_THE_OWNER) -> OutcomeMessage:
     """The request to ask again: this shard, or the one that owns the partition by then."""
-    return OutcomeMessage(
-        caller.number,
-        "",
-        OutcomeStatus.RETRY,
-        [],
-        ErrorCode.NOT_READY,
-        "this shard does not own the partition (yet)",
-    )
+    return OutcomeMessage(number, "", OutcomeStatus.RETRY, [], ErrorCode.NOT_READY, why)

@@ -49,15 +49,16 @@ class UnknownTransactions:
     participant, which reads the row before it asks, does not ask again.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, after_ms: int = ALARM_AFTER_MS) -> None:
+        self._after_ms = after_ms
         self._first_ms: dict[tuple[str, str], int] = {}
 
     def still_unknown(self, inquiry: Inquiry, now_ms: int) -> bool:
-        """Whether the same inquiry came at least `ALARM_AFTER_MS` ago."""
+        """Whether the same inquiry came at least `after_ms` ago."""
         key = (inquiry.transaction, inquiry.step)
         first_ms = self._first_ms.get(key)
         if first_ms is not None:
-            return now_ms - first_ms >= ALARM_AFTER_MS
+            return now_ms - first_ms >= self._after_ms
         if len(self._first_ms) >= UNKNOWN_MAX:
             del self._first_ms[next(iter(self._first_ms))]
         self._first_ms[key] = now_ms

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerPolicy, BreakerState
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import LogEvent
+from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.core.retry import (
     BUDGET_PER_S,
     BUDGET_PERCENT,
@@ -63,9 +64,9 @@ class FlowControl:
 
     Each service has a bulkhead, which refuses new transactions while too many steps wait for it; a
     timeout that follows its response times, because retries make a slow service slower; a retry
-    budget; and a circuit breaker. Steps that wait for an external call are counted separately, by
-    operation, and block only the sagas that need that operation. Steps that wait on `NotYet` are
-    not counted, and have a retry budget of their own.
+    budget; and a circuit breaker. Steps that wait for an external call or a lock are counted
+    separately, by operation, and block only the sagas that need that operation. Steps that wait on
+    `NotYet` are not counted, and have a retry budget of their own.
     """
 
     def __init__(self, policy: FlowControlPolicy, log: Callable[[LogEvent], None]) -> None:
@@ -105,13 +106,13 @@ class FlowControl:
         """The step has its final answer, to this attempt."""
         load = progress.load or self._load_of(progress)
         answers = load.prepared if progress.phase is _SENT else load.finished
-        histogram = answers.get(progress.step.name)
+        histogram = answers.get(progress.step.label)
         if histogram is None:
-            histogram = answers[progress.step.name] = Histogram()
+            histogram = answers[progress.step.label] = Histogram()
         took_ms = now_ms - progress.first_sent_ms
         histogram.observe(took_ms)
-        # The time of an external call says nothing about the service
-        if attempt == 1 and not progress.outside_calls:
+        # The time of an external call, or of a wait for a lock, says nothing about the service
+        if attempt == 1 and not progress.outside_calls and not progress.awaits_outside:
             load.answer_ms += (took_ms - load.answer_ms) / 8
         elif attempt == progress.attempt:
             (load.poll_budget if progress.waits else load.budget).answered()
@@ -129,6 +130,13 @@ class FlowControl:
         load.breaker.on_sign_of_life(now_ms)
         if progress.outside_calls:
             self._wait_outside(load, progress)
+
+    def on_lock_wait(self, progress: StepProgress, now_ms: int) -> None:
+        """The step waits for a lock, which counts like a wait for an external call."""
+        load = self._load_of(progress)
+        load.has_locks = True
+        self._report_to_breaker(load, progress, now_ms)
+        self._wait_outside(load, progress)
 
     def on_transient(
         self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
@@ -209,11 +217,12 @@ class FlowControl:
                 found.awaiting_outside
                 and (count := found.awaiting_outside[operation]) >= outside_max
             ):
-                return Overload(
-                    name,
-                    f"{count} transactions wait for external calls that {operation!r} of "
-                    f"{name} has made",
+                what = (
+                    f"locks in {operation!r} of {name}"
+                    if found.has_locks
+                    else f"external calls that {operation!r} of {name} has made"
                 )
+                return Overload(name, f"{count} transactions wait for {what}")
         return None
 
     def may_find_overload(self, waiting_max: int, outside_max: int) -> bool:
@@ -272,4 +281,4 @@ class FlowControl:
 
 def _is_new_work(progress: StepProgress) -> bool:
     """Whether the step's message is a prepare or a perform, not a commit or a rollback."""
-    return progress.step.after_commit or progress.phase < Phase.FINISHING
+    return progress.step.is_performed or progress.kind is Kind.PREPARE

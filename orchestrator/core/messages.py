@@ -151,6 +151,8 @@ class Inquiry(Wire, frozen=True):
     execution: int = 0
     # An older transaction waits for one of the row's locks
     wound: bool = False
+    # One of the row's keys, for messages: the one that a step waits for, if any does
+    key: str | None = None
 
 
 class SubmitRequest(Wire, frozen=True):

@@ -15,9 +15,15 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.ids import is_id, partition_of
-from raytx.orchestrator.core.messages import ActKind, ActRequest, OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.core.records import Act, AppendResult, AppendStatus, Resolved, State
-from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage
+from raytx.orchestrator.core.messages import (
+    ActKind,
+    ActRequest,
+    Kind,
+    OutcomeMessage,
+    OutcomeStatus,
+)
+from raytx.orchestrator.core.records import Act, AppendResult, AppendStatus, Resolved
+from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage, fate_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import has_control_characters, is_encodable
 
@@ -31,8 +37,7 @@ if TYPE_CHECKING:
 WHO_CHARS_MAX = 256
 STEP_CHARS_MAX = 64
 REASON_CHARS_MAX = 1_000
-# What the steps come to, by decision
-_REQUIRED = ("committed", "rolled back")
+_UNDECIDED = "it is not decided yet, so no step can be resolved: cancel it, or wait"
 
 
 class OperatorActions:
@@ -60,8 +65,9 @@ class OperatorActions:
         ):
             self._call.ask_to_retry(caller)
         elif txn is None:
-            # It has ended or does not exist: the log knows which
-            self._call.look_up(Lookup(Subscriber(caller, None), "", request.transaction))
+            # It has ended, sleeps or does not exist: the log knows which
+            subscriber = Subscriber(caller, None)
+            self._call.look_up(Lookup(subscriber, "", request.transaction, request=request))
         elif request.kind is ActKind.CANCEL and txn.decided is not None:
             self._recovery.join(txn, [Subscriber(caller, None)])
         elif request.kind is ActKind.RESOLVE:
@@ -77,6 +83,17 @@ class OperatorActions:
                 f"kind: {request.kind.name} is not an action on one transaction",
             )
 
+    def act_on_sleeper(self, caller: ReplyTo, request: ActRequest) -> None:
+        """Handle an action on an undecided flow that only the log has."""
+        if request.kind is ActKind.CANCEL:
+            act = Act(request.transaction, request.kind, request.who, request.reason, request.at_ms)
+            self._append(caller, act)
+        elif request.kind is ActKind.RESOLVE:
+            self._refuse(caller, _UNDECIDED)
+        else:
+            why = "the flow is waiting for an event or a timer, so no message was sent"
+            self._report([caller], request.transaction, 0, why)
+
     def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
         """The log has answered an action's record: do the action and report to its callers."""
         callers = self._callers.pop(record, [])
@@ -85,18 +102,21 @@ class OperatorActions:
             for caller in callers:
                 self._refuse(caller, f"step {record.step!r} is not parked any more")
         elif result.status is not AppendStatus.STORED or txn is None:
-            self._look_up(callers, record.transaction)
+            is_cancel = isinstance(record, Act) and record.kind is ActKind.CANCEL
+            # A flow that sleeps is cancelled once it is loaded
+            cancel = is_cancel and result.status is AppendStatus.STORED
+            for caller in callers:
+                self._call.look_up(Lookup(Subscriber(caller, None, cancel), "", record.transaction))
         elif isinstance(record, Resolved):
             self._resolve(txn, txn.steps[record.step])
-            self._report(
-                callers, txn, 0, f"step {record.step!r} counts as {_REQUIRED[record.decision]}"
-            )
+            fate = _fate_in_words(txn, txn.steps[record.step])
+            self._report(callers, txn.id, 0, f"step {record.step!r} counts as {fate}")
         elif record.kind is ActKind.CANCEL:
             self._recovery.allow_abort(txn)
             self._recovery.join(txn, [Subscriber(caller, None, cancel=True) for caller in callers])
         else:
             count = self._retry(txn)
-            self._report(callers, txn, count, f"{count} messages were sent again")
+            self._report(callers, txn.id, count, f"{count} messages were sent again")
 
     def hand_over(self, partitions: Collection[int]) -> None:
         """Another shard owns these partitions: ask the callers to send their actions again."""
@@ -109,16 +129,14 @@ class OperatorActions:
         if txn.stage is Stage.QUEUED:
             self._call.ask_to_retry(caller)
         elif txn.decided is None:
-            self._refuse(
-                caller, "it is not decided yet, so no step can be resolved: cancel it, or wait"
-            )
+            self._refuse(caller, _UNDECIDED)
         elif progress is None:
             known = ", ".join(txn.steps) or "none: its saga is not in the deployed app"
             self._call.reject(
                 caller, ErrorCode.INVALID_INPUT, f"step: no {request.step!r}; its steps are {known}"
             )
         elif progress.resolved:
-            self._report([caller], txn, 0, f"step {request.step!r} was resolved before")
+            self._report([caller], txn.id, 0, f"step {request.step!r} was resolved before")
         elif not progress.parked:
             self._refuse(caller, f"step {request.step!r} is {_state_of(progress)}, not parked")
         else:
@@ -131,7 +149,7 @@ class OperatorActions:
                     request.who,
                     request.reason,
                     request.at_ms,
-                    not progress.step.after_commit,
+                    not progress.step.is_performed,
                 ),
             )
 
@@ -139,17 +157,16 @@ class OperatorActions:
         """Send again now what waits or is parked, within the retry budgets; returns how many."""
         protocol = self._protocol
         before = sum(map(len, self._call.effects.commands.values()))
-        for progress in txn.steps.values():
+        for progress in list(txn.steps.values()):
             if progress.parked and progress.phase is Phase.WAITING:
                 # `perform_ready` tries it like one that was never parked
                 progress.due_ms = NEVER_MS
-            elif progress.phase in (Phase.SENT, Phase.FINISHING) and (
+            elif progress.phase in (Phase.SENT, Phase.RELEASING, Phase.FINISHING) and (
                 progress.parked or progress.due_ms != NEVER_MS
             ):
                 protocol.retry_step(txn, progress, by_operator=True)
         self._recovery.retry_held(txn)
-        if txn.state is State.COMMITTING:
-            protocol.perform_ready(txn)
+        protocol.perform_ready(txn)
         for commands in self._call.effects.commands.values():
             commands[:] = [
                 replace(one, retried=True) if one.transaction == txn.id else one for one in commands
@@ -162,11 +179,10 @@ class OperatorActions:
         if progress.resolved or progress.phase is Phase.DONE:
             return
         # The shell may still have the perform, to send it with the next connection
-        if progress.step.after_commit:
+        if progress.step.is_performed:
             self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
         txn.resolve(progress)
-        if txn.state is State.COMMITTING:
-            self._protocol.perform_ready(txn)
+        self._protocol.perform_ready(txn)
         self._protocol.end_if_done(txn)
 
     def _append(self, caller: ReplyTo, record: Act | Resolved) -> None:
@@ -176,21 +192,17 @@ class OperatorActions:
             self._call.append(record)
         callers.append(caller)
 
-    def _look_up(self, callers: Collection[ReplyTo], transaction: str) -> None:
-        for caller in callers:
-            self._call.look_up(Lookup(Subscriber(caller, None), "", transaction))
-
     def _refuse(self, caller: ReplyTo, why: str) -> None:
         self._call.reject(caller, ErrorCode.NOT_RESOLVABLE, why)
 
     def _report(
-        self, callers: Collection[ReplyTo], txn: Transaction, count: int, message: str
+        self, callers: Collection[ReplyTo], transaction: str, count: int, message: str
     ) -> None:
         for caller in callers:
             self._call.answer(
                 caller,
                 OutcomeMessage(
-                    caller.number, txn.id, OutcomeStatus.ACTED, message=message, attempts=count
+                    caller.number, transaction, OutcomeStatus.ACTED, message=message, attempts=count
                 ),
             )
 
@@ -216,6 +228,14 @@ def _problem_of(request: ActRequest) -> str | None:
     if not is_id(request.transaction):
         return "transaction: an id is 32 lower-case hexadecimal digits"
     return check_act(request.who, request.reason, request.step)
+
+
+def _fate_in_words(txn: Transaction, progress: StepProgress) -> str:
+    assert txn.decided is not None
+    if progress.step.is_performed:
+        return "committed" if progress.step.after_commit else "performed"
+    fate = fate_of(txn.decided, progress.step.name, is_locking=False)
+    return "committed" if fate is Kind.COMMIT else "rolled back"
 
 
 def _state_of(progress: StepProgress) -> str:

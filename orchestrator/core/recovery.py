@@ -21,6 +21,7 @@ again with a new deadline; a refusal, a timeout or a restart before its commit p
 
 **Results.** Only the ledgers store results. To report a commit that has ended, the shard sends its
 commits again, to the steps that the decision names: the saga may have been edited or removed since.
+A flow's results are in its records, which also name its steps, so it is finished without its code.
 """
 
 from __future__ import annotations
@@ -32,9 +33,13 @@ from typing import NamedTuple
 from pydantic import BaseModel
 
 from raytx.orchestrator.core import admission
+from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall, LogEvent, Subscriber
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.flow_progress import FlowProgress
 from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of, partition_of
 from raytx.orchestrator.core.records import (
+    WAKE_DEADLINE_MS,
     Begun,
     Decided,
     Decision,
@@ -44,6 +49,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import Saga, steps_of
 from raytx.orchestrator.core.transaction import (
+    WHOLE_TRANSACTION,
     OpenTransactions,
     Phase,
     Stage,
@@ -57,14 +63,14 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # How long an undecided suspect is tried alone at most
 TRIAL_MS = 2_000
-# The step of a Parked record that concerns the whole transaction
-WHOLE_TRANSACTION = ""
 # A batch is resumed in every interval: 6,400 transactions a second
 INTERVAL_MS = 20
 BATCH_MAX = 128
 # Resumed transactions that have not ended, each counted for at most `ACTIVE_MS`
 ACTIVE_MAX = 4_096
 ACTIVE_MS = 1_000
+# A flow that is parked with one of these codes runs again after a restart, which may bring the fix
+_FAULTS = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
 
 
 class Recovery:
@@ -73,6 +79,7 @@ class Recovery:
     def __init__(
         self,
         call: CoreCall,
+        delivery: Delivery,
         open_transactions: OpenTransactions,
         protocol: TwoPhaseCommit,
         sagas: Mapping[tuple[str, int], Saga],
@@ -81,7 +88,7 @@ class Recovery:
         external: Collection[tuple[str, str]],
         quarantine_after: int,
     ) -> None:
-        self._external = external
+        self._delivery, self._external = delivery, external
         self._call, self._open, self._protocol = call, open_transactions, protocol
         self._sagas, self._services, self._quarantine_after = sagas, services, quarantine_after
         self._newest = admission.newest(sagas.values())
@@ -108,7 +115,9 @@ class Recovery:
         It is opened again if its results have to be collected from the services first.
         """
         txn = self._open.by_id.get(stored.begun.transaction)
-        fitting = list(self._fitting(stored, subscribers))
+        fitting = self.fitting(stored, subscribers)
+        if not fitting:
+            return
         if (
             txn is None
             and stored.decided is not None
@@ -119,26 +128,36 @@ class Recovery:
             for subscriber in fitting:
                 self._call.ask_to_retry(subscriber.caller)
         else:
-            self.join(txn or self._restore_now(stored), fitting)
+            self.join(txn or self.restore_now(stored), fitting)
 
     def join(self, txn: Transaction, subscribers: Iterable[Subscriber]) -> None:
         """Report the outcome to more callers, and propose ABORT if one of them cancels."""
         for subscriber in subscribers:
+            if subscriber.until_accepted:
+                self._call.accept(subscriber.caller, txn.id)
+                continue
             if subscriber.caller not in txn.callers:
                 txn.callers.append(subscriber.caller)
             if txn.decision_may_be_lost:
                 continue
             if subscriber.cancel:
                 txn.cancelled = True
+                self._release(txn)
                 if txn.stage in (Stage.RUNNING, Stage.RESUMED):
                     self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
         self._protocol.report_outcome(txn)
 
     def retry_held(self, txn: Transaction) -> None:
-        """An operator lets a transaction commit whose decision may be lost."""
-        if self._release(txn):
-            txn.deadline_ms = self._call.now_ms + txn.begun.duration_ms
-            self._resume(txn, StoredTransaction(txn.begun, State.PREPARING))
+        """An operator resumes a transaction that is parked before its decision."""
+        if not self._release(txn):
+            return
+        txn.deadline_ms = self._call.now_ms + txn.duration_ms
+        stored = StoredTransaction(txn.begun, State.PREPARING)
+        if txn.trust is Trust.QUARANTINED and txn.flow is not None and txn.flow.has_slept:
+            txn.trust, txn.stage = Trust.SUSPECT, Stage.QUEUED
+            self._request_trial(txn, stored)
+        else:
+            self._resume(txn, stored)
 
     def allow_abort(self, txn: Transaction) -> None:
         """An operator cancels a transaction, even if its decision may be lost."""
@@ -171,11 +190,10 @@ class Recovery:
         txn.trust = Trust.TRUSTED
         if stored is not None and self._is_open(txn):
             self._trial_ends_ms = self._call.now_ms + TRIAL_MS
-            self._protocol.arm_tick(self._call.now_ms + INTERVAL_MS)
+            self._delivery.arm_tick(self._call.now_ms + INTERVAL_MS)
             self._resume(txn, stored)
             return
         if self._is_open(txn) and txn.performs_waiting:
-            self._load_input(txn)
             self._protocol.perform_ready(txn)
             # A builder that still lacks a result gets a trial of its own
             if any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values()):
@@ -189,26 +207,61 @@ class Recovery:
             return
         txn, now_ms = self._trial.txn, self._call.now_ms
         is_over = self._trial_ends_ms and (
-            txn.decided is not None or is_confirmed(txn) or now_ms >= self._trial_ends_ms
+            txn.decided is not None
+            or txn.stage is Stage.HELD
+            or is_confirmed(txn)
+            or now_ms >= self._trial_ends_ms
         )
         if is_over or not self._is_open(txn):
             self._end_trial(txn)
         elif self._trial_ends_ms:
-            self._protocol.arm_tick(now_ms + INTERVAL_MS)
+            self._delivery.arm_tick(now_ms + INTERVAL_MS)
+
+    def acquit(self, txn: Transaction) -> None:
+        """End the trial of a flow that is about to sleep, so that its mark does not stay."""
+        if self._is_on_trial(txn):
+            self._end_trial(txn)
+
+    def restore_now(self, stored: StoredTransaction) -> Transaction:
+        """Restore a stored transaction and resume it at once, unless it waits for a trial."""
+        pending = self._restore(stored)
+        if pending.may_resume:
+            self._resume(pending.txn, stored)
+        return pending.txn
+
+    def fitting(
+        self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
+    ) -> list[Subscriber]:
+        """The subscribers that wait for this transaction's outcome; the others are answered."""
+        # The input of a quarantined transaction may crash its validators
+        is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
+        found = []
+        for subscriber in subscribers:
+            is_meant = subscriber.fits(stored.begun.fingerprint) or (
+                is_harmless and self.fits(subscriber, stored.begun)
+            )
+            if not is_meant:
+                self._call.reject_key_conflict(subscriber.caller, stored.begun.transaction)
+            elif subscriber.until_accepted:
+                self._call.accept(subscriber.caller, stored.begun.transaction)
+            else:
+                found.append(subscriber)
+        return found
 
     def _release(self, txn: Transaction) -> bool:
         if txn.stage is not Stage.HELD:
             return False
         txn.start_over()
         self._open.update_slot(txn)
-        self._unmark(txn)
+        if txn.flow is None or not txn.flow.is_marked:
+            self._unmark(txn)
         return True
 
     def _resume_next(self) -> None:
         for txn, stored in self._queue.take(self._call.now_ms, self._is_open):
             self._resume(txn, stored)
         if self._queue.next_ms is not None:
-            self._protocol.arm_tick(self._queue.next_ms)
+            self._delivery.arm_tick(self._queue.next_ms)
 
     def _is_open(self, txn: Transaction) -> bool:
         return self._open.by_id.get(txn.id) is txn
@@ -227,17 +280,11 @@ class Recovery:
                 self._mark(suspect.txn, ErrorCode.SUSPECT, f"{why}: tried alone")
 
     def _end_trial(self, txn: Transaction) -> None:
-        if self._is_open(txn):
+        # The mark of a parked flow has replaced that of its trial
+        if self._is_open(txn) and txn.stage is not Stage.HELD:
             self._unmark(txn)
         self._trial, self._trial_ends_ms = None, 0
         self._start_trial()
-
-    def _restore_now(self, stored: StoredTransaction) -> Transaction:
-        """Restore a stored transaction and resume it at once, unless it waits for a trial."""
-        pending = self._restore(stored)
-        if pending.may_resume:
-            self._resume(pending.txn, stored)
-        return pending.txn
 
     def _restore(self, stored: StoredTransaction) -> PendingRecovery:
         """Open a stored transaction, and quarantine it if its shard crashed during its trial."""
@@ -246,12 +293,12 @@ class Recovery:
         restore_waits(txn, stored, self._call.wall_ms)
         if txn.may_be_parked or txn.waits:
             self._open.update_slot(txn)
-        mark = next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
+        mark = _mark_of(stored)
         if stored.decided is None and (
             mark == ErrorCode.FAILOVER or (stored.predates_loss and self._is_external(txn.saga))
         ):
             txn.decision_may_be_lost = True
-            self._protocol.hold(txn)
+            self._protocol.hold_lost_decision(txn)
             return PendingRecovery(txn, stored)
         # The mark is a record, so `recoveries` counts the crashes since the trial began
         is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
@@ -276,8 +323,13 @@ class Recovery:
 
     def _is_external(self, saga: Saga | None) -> bool:
         """Whether the saga may have effects that a failover of the database does not undo."""
+        if isinstance(saga, Flow) and any(
+            one.part == "perform" or (one.service, one.operation) in self._external
+            for one in saga.targets.values()
+        ):
+            return True
         return saga is None or any(
-            step.after_commit or (step.service, step.operation) in self._external
+            step.is_performed or (step.service, step.operation) in self._external
             for step in saga.steps
         )
 
@@ -285,7 +337,9 @@ class Recovery:
         """The deployed saga or, for a commit that has ended, one with the steps that it had."""
         begun = stored.begun
         saga = self._sagas.get((begun.saga, begun.version))
-        if stored.state is not State.COMMITTED or stored.decided is None:
+        if isinstance(saga, Flow) is not begun.is_flow:
+            saga = None
+        if begun.is_flow or stored.state is not State.COMMITTED or stored.decided is None:
             return saga
         outline = stored.decided.outline
         if not outline or (saga is not None and saga.outline == outline):
@@ -296,11 +350,16 @@ class Recovery:
     def _transaction_of(self, stored: StoredTransaction) -> Transaction:
         begun, now_ms = stored.begun, self._call.now_ms
         saga = self._definition_of(stored)
-        txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)])
+        flow = FlowProgress(stored.flow) if stored.flow else None
+        txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)], flow)
         txn.stage = Stage.QUEUED
-        left_ms = begun.deadline_ms - self._call.wall_ms
-        txn.deadline_ms = now_ms + min(max(left_ms, 0), begun.duration_ms)
-        if saga is None:
+        left_ms = _deadline_of(stored, self._call.wall_ms) - self._call.wall_ms
+        txn.deadline_ms = now_ms + min(max(left_ms, 0), txn.duration_ms)
+        if flow is not None:
+            flow.is_marked = _mark_of(stored) in _FAULTS
+        if stored.decided is not None:
+            txn.plan_finish(stored.decided)
+        if saga is None and flow is None:
             txn.resolved_steps = frozenset(resolved.step for resolved in stored.resolved)
             txn.unsettled = sum(resolved.awaited for resolved in stored.resolved)
         for resolved in stored.resolved:
@@ -316,19 +375,20 @@ class Recovery:
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
         """Go on with a restored transaction: finish what is decided, else abort it or prepare."""
         txn.stage = Stage.RESUMED
-        if txn.saga is None:
+        if txn.decided is not None:
+            # The cancel of a sleeper was stored while the flow waited for its turn
+            return
+        # A flow can be cancelled and finished without its definition
+        if txn.saga is None and (txn.flow is None or not (stored.decided or txn.cancelled)):
             self._mark_undefined(txn, stored.decided)
             return
-        if not self._is_on_trial(txn) and any(
-            p.step == WHOLE_TRANSACTION and p.code == ErrorCode.UNKNOWN_SAGA for p in stored.parked
-        ):
+        is_defined_again = _mark_of(stored) == ErrorCode.UNKNOWN_SAGA and txn.flow is None
+        if is_defined_again and not self._is_on_trial(txn):
             self._unmark(txn)
         if stored.decided is not None:
-            if _needs_user_code(txn, stored) and txn.trust is Trust.TRUSTED:
-                self._load_input(txn)
             self._protocol.on_decided(txn, stored.decided)
-        elif txn.trust is Trust.QUARANTINED:
-            self._protocol.decide_abort(
+        elif txn.trust is Trust.QUARANTINED and not (txn.cancelled and txn.flow):
+            self._protocol.on_fault(
                 txn, ErrorCode.QUARANTINED, "its shard crashed whenever it was resumed"
             )
         elif txn.cancelled:
@@ -337,10 +397,10 @@ class Recovery:
             self._protocol.decide_abort(
                 txn,
                 ErrorCode.TIMEOUT,
-                f"not decided within {txn.begun.duration_ms} ms; found after a restart",
+                f"not decided within {txn.duration_ms} ms; found after a restart",
             )
         elif (problem := self._load_input(txn)) is not None:
-            self._protocol.decide_abort(txn, problem.code, problem.message)
+            self._protocol.on_fault(txn, problem.code, problem.message)
         else:
             self._protocol.start(txn)
 
@@ -356,6 +416,8 @@ class Recovery:
     def _mark_undefined(self, txn: Transaction, decided: Decided | None) -> None:
         """Park a transaction whose saga version is not deployed, until a program has it."""
         txn.decided = decided
+        if txn.flow is not None:
+            txn.flow.is_marked = True
         self._mark(
             txn,
             ErrorCode.UNKNOWN_SAGA,
@@ -374,35 +436,22 @@ class Recovery:
     def _unmark(self, txn: Transaction) -> None:
         self._call.append(Parked(txn.id, WHOLE_TRANSACTION, "", "", self._call.wall_ms))
 
-    def _fitting(
-        self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
-    ) -> Iterable[Subscriber]:
-        """The subscribers that mean this transaction; the others are refused."""
-        # The input of a quarantined transaction may crash its validators
-        is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
-        for subscriber in subscribers:
-            if subscriber.fits(stored.begun.fingerprint) or (
-                is_harmless and self.fits(subscriber, stored.begun)
-            ):
-                yield subscriber
-            else:
-                self._call.reject_key_conflict(subscriber.caller, stored.begun.transaction)
-
     def _has_final_outcome(self, stored: StoredTransaction, watermark_ms: int) -> bool:
         """Whether the outcome can be reported without asking the services for results.
 
-        A committed transaction has results, which only the ledgers store. Below the watermark they
-        may have forgotten them, and the outcome says that they are missing.
+        A committed saga has results, which only the ledgers store. Below the watermark they may
+        have forgotten them, and the outcome says that they are missing.
         """
-        if stored.state is State.COMMITTED:
+        if stored.state is State.COMMITTED and stored.flow is None:
             is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
             return is_expired or self._definition_of(stored) is None
-        return stored.state is State.ABORTED
+        return stored.state in (State.COMMITTED, State.ABORTED)
 
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
         txn = Transaction(stored.begun, None, 0, decided=decided, stage=Stage.RESUMED, ended=True)
+        txn.flow = FlowProgress(stored.flow) if stored.flow else None
         txn.unsettled = sum(resolved.awaited for resolved in stored.resolved)
         for subscriber in subscribers:
             self._call.answer(subscriber.caller, outcome_of(txn, subscriber.caller.number))
@@ -476,9 +525,23 @@ def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
     """Whether the shard has requests to build for it, and so its input to decode."""
     if txn.saga is None or txn.trust is Trust.QUARANTINED:
         return False
-    return stored.decided is None or (
-        stored.decided.decision is Decision.COMMIT and txn.performs_waiting > 0
-    )
+    if stored.decided is None:
+        return True
+    # The requests that follow a flow's commit are in the log
+    is_logged = txn.flow is not None and stored.decided.decision is Decision.COMMIT
+    return txn.performs_waiting > 0 and not is_logged
+
+
+def _mark_of(stored: StoredTransaction) -> str:
+    """The code with which the whole transaction is parked; "" if it is not."""
+    return next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
+
+
+def _deadline_of(stored: StoredTransaction, wall_ms: int) -> int:
+    """The deadline in Unix ms. Each wake starts a new one, and a parked flow's does not run."""
+    if stored.flow is None or not stored.flow.wakes:
+        return stored.begun.deadline_ms
+    return (wall_ms if _mark_of(stored) else stored.flow.wakes[-1].at_ms) + WAKE_DEADLINE_MS
 
 
 def _order(pending: PendingRecovery) -> tuple[bool, int]:

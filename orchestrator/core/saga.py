@@ -6,12 +6,14 @@ import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from enum import Enum
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic
 
 import msgspec
 from pydantic import BaseModel, ValidationError
+from typing_extensions import TypeVar
 
 from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -46,6 +48,7 @@ __all__ = [
     "DEADLINE_MS_DEFAULT",
     "DEADLINE_MS_MAX",
     "INPUT_BYTES_MAX",
+    "AbortReason",
     "BuilderError",
     "Context",
     "RequestBuilder",
@@ -55,6 +58,7 @@ __all__ = [
     "decode_plain",
     "describe",
     "encode_plain",
+    "in_ms",
     "steps_of",
 ]
 
@@ -64,6 +68,17 @@ INPUT_BYTES_MAX = 4 * 1024 * 1024
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 
 
+InputT = TypeVar("InputT", default=Any)
+
+if TYPE_CHECKING:
+
+    class _Duration:
+        """A field that takes milliseconds or a `timedelta`, and holds milliseconds."""
+
+        def __get__(self, instance: object, owner: type) -> int: ...
+        def __set__(self, instance: object, value: int | timedelta) -> None: ...
+
+
 class RollbackOrder(Enum):
     """The order of rollbacks; parallel is right if a prepare only reserves something."""
 
@@ -71,19 +86,39 @@ class RollbackOrder(Enum):
     REVERSED = "reversed"
 
 
-class Context(msgspec.Struct, frozen=True):
+class AbortReason(msgspec.Struct, frozen=True):
+    """Why a transaction was aborted, as in its outcome.
+
+    Attributes:
+        code: a service's refusal, or an `E_` code.
+        message: for people.
+        service: the service that caused the abort; empty if none did.
+        step: the step that caused it; empty if none did.
+    """
+
+    code: str
+    message: str
+    service: str = ""
+    step: str = ""
+
+
+class Context(msgspec.Struct, Generic[InputT], frozen=True):
     """The argument of a request builder, which must be a pure function of it.
+
+    Write `Context[Order]` to give `input` its type.
 
     Attributes:
         transaction: the transaction id, 32 hexadecimal digits.
         input: the validated input model.
         results: the results of the steps in `after`, and of the steps before those, as plain data,
             by step name, and sorted by it.
+        abort: the reason for the abort if the step is `after_abort`, and None otherwise.
     """
 
     transaction: str
-    input: Any
+    input: InputT
     results: Mapping[str, Any]
+    abort: AbortReason | None = None
 
 
 class BuilderError(Exception):
@@ -107,10 +142,12 @@ class Step:
         operation: the service's operation; defaults to the step's name.
         request: builds the request (plain data or a pydantic model) from a `Context`; pure.
         after: names of the steps that must be prepared first; the request can use their results.
-        compensation: what the rollback of this step is called (release, refund, cancel). Required,
-            unless the step is `after_commit`.
+        compensation: what the rollback of this step is called (release, refund, cancel). `App`
+            requires it for a step that prepares, except at a `SerializableService`.
         after_commit: the step has no prepare and is never undone; it is performed once COMMIT is
             durable.
+        after_abort: the step has no prepare; it is performed once the rollbacks of an abort are
+            acknowledged or parked. Its request is built from the input and `Context.abort`.
         prepare_retry: how its prepare is retried.
         finish_retry: how its commit, rollback or perform is retried.
 
@@ -127,6 +164,11 @@ class Step:
     after_commit: bool = False
     prepare_retry: RetryPolicy = PREPARE_RETRY
     finish_retry: RetryPolicy = FINISH_RETRY
+    after_abort: bool = False
+    # It is after_commit or after_abort, so it has no prepare
+    is_performed: bool = field(init=False, repr=False)
+    # Its name in metrics
+    label: str = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
@@ -141,14 +183,21 @@ class Step:
                 f"step {self.name!r}: after must be a list of names: write after=[{self.after!r}]"
             )
         _check_function(f"step {self.name!r}: request", self.request, "the Context")
-        if self.after_commit and self.compensation:
+        object.__setattr__(self, "is_performed", bool(self.after_commit or self.after_abort))
+        object.__setattr__(self, "label", self.name)
+        if self.after_commit and self.after_abort:
             raise _definition(
-                f"step {self.name!r} is after_commit and never undone: remove its compensation"
+                f"step {self.name!r} is both after_commit and after_abort: make two steps of it"
             )
-        if not self.after_commit and not self.compensation:
+        if self.is_performed and self.compensation:
             raise _definition(
-                f"step {self.name!r} has neither a compensation nor after_commit=True: name what "
-                "undoes it"
+                f"step {self.name!r} is {'after_commit' if self.after_commit else 'after_abort'} "
+                "and never undone: remove its compensation"
+            )
+        if self.after_abort and self.after:
+            raise _definition(
+                f"step {self.name!r} is after_abort, so it follows the rollbacks and reads no "
+                "results: remove its after"
             )
 
     def build(self, context: Context, new_context: ContextMaker = fresh_context) -> bytes:
@@ -182,7 +231,7 @@ class Saga:
         version: from 1; raise it when steps or requests change.
         input: pydantic model of the input.
         steps: in any order; each one's `after` says which steps come before it.
-        deadline_ms: default time up to the decision, 1 ms to 24 h.
+        deadline_ms: default time up to the decision, 1 ms to 24 h; also as a `timedelta`.
         business_key: takes a text from the input by which `raytx list --key` finds the transaction.
         rollback_order: parallel, or the reverse of the order of the prepares.
         example: makes the sample input number n (from 0), as plain data or the model. No two may be
@@ -197,7 +246,10 @@ class Saga:
     input: type[BaseModel]
     steps: Sequence[Step]
     version: int = 1
-    deadline_ms: int = DEADLINE_MS_DEFAULT
+    if TYPE_CHECKING:
+        deadline_ms: _Duration = _Duration()
+    else:
+        deadline_ms: int = DEADLINE_MS_DEFAULT
     business_key: Callable[[Any], str] | None = None
     rollback_order: RollbackOrder = RollbackOrder.PARALLEL
     example: Callable[[int], Any] | None = None
@@ -216,6 +268,9 @@ class Saga:
     roots: tuple[Step, ...] = field(init=False)
     # The steps that are performed after the commit
     performs: tuple[Step, ...] = field(init=False)
+    # Those that are performed after an abort, and all others
+    abort_performs: tuple[Step, ...] = field(init=False)
+    commit_steps: tuple[Step, ...] = field(init=False)
     # The preparing steps that name a step in `after`
     dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
     # The steps after the commit that do
@@ -229,6 +284,7 @@ class Saga:
                 f"saga {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"
             )
+        object.__setattr__(self, "deadline_ms", in_ms(self.deadline_ms))
         _check_numbers(self)
         _check_parts(self)
         object.__setattr__(self, "open_ended", is_open_ended(self.input))
@@ -239,11 +295,17 @@ class Saga:
         reads = {name: tuple(sorted(found)) for name, found in self.ancestors.items()}
         object.__setattr__(self, "reads", reads)
         object.__setattr__(
-            self, "prepares", tuple(step for step in self.steps if not step.after_commit)
+            self, "prepares", tuple(step for step in self.steps if not step.is_performed)
         )
         object.__setattr__(self, "roots", tuple(step for step in self.prepares if not step.after))
         object.__setattr__(
             self, "performs", tuple(step for step in self.steps if step.after_commit)
+        )
+        object.__setattr__(
+            self, "abort_performs", tuple(step for step in self.steps if step.after_abort)
+        )
+        object.__setattr__(
+            self, "commit_steps", tuple(step for step in self.steps if not step.after_abort)
         )
         object.__setattr__(self, "dependents", _after_each(self.by_name, self.prepares))
         object.__setattr__(self, "followers", _after_each(self.by_name, self.performs))
@@ -252,10 +314,10 @@ class Saga:
         )
 
     def _check_steps(self) -> None:
-        if all(step.after_commit for step in self.steps):
+        if all(step.is_performed for step in self.steps):
             raise _definition(
-                f"saga {self.name!r} has no step that prepares: add at least one with a "
-                "compensation"
+                f"saga {self.name!r} has no step that prepares: add at least one that is neither "
+                "after_commit nor after_abort"
             )
 
     def validate_input(self, data: Any) -> BaseModel:
@@ -404,10 +466,17 @@ class Saga:
         )
 
 
+def in_ms(duration: int | timedelta) -> int:
+    """A duration in milliseconds, rounded up; anything but a `timedelta` is returned as it is."""
+    if isinstance(duration, timedelta):
+        return -(-duration // timedelta(milliseconds=1))
+    return duration
+
+
 def steps_of(outline: str) -> list[Step]:
     """The steps of a `Saga.outline`: enough to retry their commits, but not to prepare them."""
     return [
-        Step(name=name, service=service, request=lambda _: None, compensation="rollback")
+        Step(name=name, service=service, request=lambda _: None)
         for name, _, service in (item.partition("@") for item in outline.split())
     ]
 
@@ -423,8 +492,8 @@ def _check_numbers(saga: Saga) -> None:
         )
     if type(saga.deadline_ms) is not int or not 1 <= saga.deadline_ms <= DEADLINE_MS_MAX:
         raise _definition(
-            f"saga {saga.name!r}: deadline_ms must be a whole number from 1 to {DEADLINE_MS_MAX}; "
-            f"got {saga.deadline_ms!r}"
+            f"saga {saga.name!r}: deadline_ms must be a whole number from 1 to {DEADLINE_MS_MAX}, "
+            f"or a timedelta of at most a day; got {saga.deadline_ms!r}"
         )
 
 
@@ -499,6 +568,11 @@ def _check_after(saga: str, step: Step, by_name: Mapping[str, Step]) -> None:
         if name not in by_name:
             raise _definition(
                 f"saga {saga!r}: step {step.name!r} comes after {name!r}, but there is no such step"
+            )
+        if by_name[name].after_abort:
+            raise _definition(
+                f"saga {saga!r}: step {step.name!r} cannot come after {name!r}, which is "
+                "after_abort"
             )
         if by_name[name].after_commit and not step.after_commit:
             raise _definition(

@@ -1,8 +1,9 @@
 """The state of the open transactions in a shard's memory, and what follows from it.
 
 `TRANSITIONS` is the state machine of a transaction, `StepProgress` has the progress of one step,
-`OpenTransactions` finds a transaction by id or key, and `Timers` by its due time. The functions say
-which message a step gets next, whether it can be prepared, and what its request is.
+and `Execution` that of the locking steps. `OpenTransactions` finds a transaction by id or key, and
+`Timers` by its due time. The functions say which message a step gets next, whether it can be
+prepared, and what its request is.
 """
 
 from __future__ import annotations
@@ -11,19 +12,34 @@ import heapq
 from collections import Counter
 from enum import IntEnum, StrEnum
 from itertools import filterfalse
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.core.circuit_breaker import Breaker
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
+from raytx.orchestrator.core.flow_progress import UNLOGGED, FlowProgress, StagedStep
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import Kind, OutcomeMessage, OutcomeStatus, StepResult
-from raytx.orchestrator.core.records import Begun, Decided, Decision, State
+from raytx.orchestrator.core.messages import (
+    Kind,
+    LockWait,
+    OutcomeMessage,
+    OutcomeStatus,
+    StepResult,
+)
+from raytx.orchestrator.core.records import WAKE_DEADLINE_MS, Begun, Decided, Decision, State
 from raytx.orchestrator.core.retry import RetryBudget
-from raytx.orchestrator.core.saga import BuilderError, Context, Saga, Step, decode_plain
-from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.core.saga import (
+    AbortReason,
+    BuilderError,
+    Context,
+    RollbackOrder,
+    Saga,
+    Step,
+    decode_plain,
+)
+from raytx.orchestrator.errors import DefiniteError, InvariantViolation
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
 from raytx.orchestrator.user_code import ContextMaker, fresh_context
 
@@ -32,6 +48,8 @@ NEVER_MS = 1 << 62
 BUCKET_MS = 20
 # So many parked or waiting transactions count as one open transaction at admission
 PARKED_PER_SLOT = 8
+# The step of a Parked record that concerns the whole transaction
+WHOLE_TRANSACTION = ""
 
 
 class Event(StrEnum):
@@ -65,7 +83,8 @@ class Stage(IntEnum):
     # Restored after a restart, and waiting for its turn or its trial
     QUEUED = 2
     RESUMED = 3
-    # Parked until an operator retries or cancels it: see `Transaction.decision_may_be_lost`
+    # Parked until an operator retries or cancels it: its decision may be lost, or it is a flow that
+    # has slept and whose function has a fault
     HELD = 4
 
 
@@ -88,11 +107,14 @@ class Phase(IntEnum):
     # Prepare sent, no vote yet
     SENT = 1
     YES = 2
+    # Refused, or abandoned by its flow
     REFUSED = 3
+    # The rollback of an execution that restarts is sent
+    RELEASING = 4
     # Commit, rollback or perform sent
-    FINISHING = 4
+    FINISHING = 5
     # Acknowledged
-    DONE = 5
+    DONE = 6
 
 
 # Bound once, since these are needed for every message: see `two_phase_commit`
@@ -115,6 +137,10 @@ class Transaction(msgspec.Struct, eq=False):
     # None: this version of the saga is not in the deployed app
     saga: Saga | None
     epoch: int
+    # Set for a flow, whose `steps` grow with its stages
+    flow: FlowProgress | None = None
+    # None until it has anything to do with locks
+    execution: Execution | None = None
     id: str = ""
     # Of the id, and so of the key
     partition: int = 0
@@ -142,9 +168,11 @@ class Transaction(msgspec.Struct, eq=False):
     steps: dict[str, StepProgress] = {}
     # The results that request builders have needed so far, decoded, by step
     results: dict[str, Any] = {}
-    # Steps that have not voted yes
+    # Whether `plan_finish` has run
+    is_finish_planned: bool = False
+    # Steps of a saga that have not voted yes
     votes_missing: int = 0
-    # Steps to be performed after the commit that have not been sent
+    # Steps to be performed after the decision that have not been sent
     performs_waiting: int = 0
     # Steps that have not been acknowledged
     unfinished: int = 0
@@ -165,11 +193,13 @@ class Transaction(msgspec.Struct, eq=False):
         saga = self.saga
         if saga is None:
             self.may_be_parked = True
-            return
-        self.steps = {step.name: StepProgress(step) for step in saga.steps}
-        self.votes_missing = self.unapplied = len(saga.prepares)
-        self.performs_waiting = len(saga.performs)
-        self.unfinished = len(saga.steps)
+        if self.flow is not None:
+            self.steps = {step.name: StepProgress(step) for step in self.flow.logged_steps()}
+        elif saga is not None:
+            self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
+            self.votes_missing = self.unapplied = len(saga.prepares)
+            self.performs_waiting = len(saga.performs)
+            self.unfinished = len(saga.commit_steps)
 
     def __repr__(self) -> str:
         return f"Transaction({self.id}, {self.begun.saga}, {self.state.name})"
@@ -189,8 +219,33 @@ class Transaction(msgspec.Struct, eq=False):
 
     def start_over(self) -> None:
         """Forget all votes and attempts of an undecided transaction, as a restart does."""
-        self.stage, self.deciding = Stage.RESUMED, None
+        self.stage, self.deciding, self.results = Stage.RESUMED, None, {}
         self.__post_init__()
+
+    def stop_preparing(self) -> None:
+        """Stop the timers of all steps, their waits for locks, and a flow's function."""
+        for progress in self.steps.values():
+            progress.due_ms = progress.timeout_ms = NEVER_MS
+        if self.execution is not None:
+            self.execution.waiters.clear()
+        if self.flow is not None:
+            self.flow.stop()
+
+    def plan_finish(self, decided: Decided) -> None:
+        """Bring `steps` to those that the decision has to finish; a saga's commit changes none."""
+        if self.is_finish_planned:
+            return
+        self.is_finish_planned = True
+        added: list[Step | StagedStep] = []
+        if decided.decision is _ABORT:
+            self.steps = {name: p for name, p in self.steps.items() if not p.step.after_commit}
+            added += self.saga.abort_performs if self.saga else ()
+        if self.flow is not None:
+            added += self.flow.finish(decided, is_deployed=self.saga is not None)
+        self.steps |= {one.name: StepProgress(one) for one in added if one.name not in self.steps}
+        self.unfinished = len(self.steps)
+        self.performs_waiting = sum(p.step.is_performed for p in self.steps.values())
+        self.unapplied = self.unfinished - self.performs_waiting
 
     def reopen_for_results(self) -> None:
         """Open a transaction that has ended: its commits are sent again to collect the results.
@@ -209,7 +264,7 @@ class Transaction(msgspec.Struct, eq=False):
         """
         progress.resolved = progress.parked = self.may_be_parked = True
         self.unfinished -= 1
-        if not progress.step.after_commit:
+        if not progress.step.is_performed:
             self.unsettled += 1
             return
         self.performs_waiting -= progress.phase is Phase.WAITING
@@ -223,15 +278,58 @@ class Transaction(msgspec.Struct, eq=False):
         progress = self.steps.get(step)
         return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
 
+    def stage_to_roll_back(self) -> int:
+        """The latest stage of a flow with a rollback that is neither acknowledged nor parked."""
+        rollbacks = self.flow.rollbacks if self.flow else []
+        while rollbacks:
+            stage, name = rollbacks[-1]
+            if self.steps[name].phase is not _DONE and not self.steps[name].parked:
+                return stage
+            rollbacks.pop()
+        return UNLOGGED
+
+    def lock_wait_of(self, progress: StepProgress) -> LockWait | None:
+        waiter = self.execution.waiters.get(progress.step.name) if self.execution else None
+        return waiter.lock if waiter else None
+
+    @property
+    def execution_number(self) -> int:
+        return 0 if self.execution is None else self.execution.number
+
+    @property
+    def duration_ms(self) -> int:
+        """The time that it has for its decision; each wake of a flow starts it again."""
+        return WAKE_DEADLINE_MS if self.flow and self.flow.has_slept else self.begun.duration_ms
+
+    @property
+    def expires_ms(self) -> int:
+        """When to abort it: at its deadline, or when it has held locks for too long."""
+        return min(self.deadline_ms, self.execution.expires_ms if self.execution else NEVER_MS)
+
     @property
     def recovered(self) -> bool:
         """Whether it comes from the log, so that an earlier process may have sent any prepare."""
         return self.stage >= _QUEUED
 
     @property
+    def is_undefined(self) -> bool:
+        """Whether it cannot go on without its saga; a flow's records suffice to finish it."""
+        return self.saga is None and (self.flow is None or self.decided is None)
+
+    @property
+    def rolls_back_in_reverse(self) -> bool:
+        if self.flow is not None:
+            return self.flow.rolls_back_in_reverse
+        return self.saga is not None and self.saga.rollback_order is RollbackOrder.REVERSED
+
+    @property
+    def waits_for_lock(self) -> bool:
+        return self.execution is not None and bool(self.execution.waiters)
+
+    @property
     def is_parked(self) -> bool:
         """Whether it waits for an operator, another program version, or a ledger to agree."""
-        if self.ended or self.saga is None or self.stage is Stage.HELD:
+        if self.ended or self.is_undefined or self.stage is Stage.HELD:
             return True
         left = [p for p in self.steps.values() if p.phase is not Phase.DONE]
         return (
@@ -251,14 +349,21 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def has_parked_finish(self) -> bool:
         """Whether a commit or rollback is parked."""
-        return any(p.parked and not p.step.after_commit for p in self.steps.values())
+        return any(p.parked and not p.step.is_performed for p in self.steps.values())
 
     @property
     def is_applied(self) -> bool:
         """Whether every ledger has the commit or rollback of a decided transaction."""
         if self.ended:
             return not self.unsettled
-        return not self.unapplied and self.saga is not None
+        return not self.unapplied and not self.is_undefined
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether every rollback of an abort is acknowledged or parked."""
+        if not self.may_be_parked:
+            return not self.unapplied
+        return all(p.phase is _DONE or p.parked or p.step.is_performed for p in self.steps.values())
 
     @property
     def results_known(self) -> bool:
@@ -271,17 +376,21 @@ class Transaction(msgspec.Struct, eq=False):
 
 
 class StepProgress(msgspec.Struct, eq=False):
-    step: Step
+    step: Step | StagedStep
     # Of the step's service; `FlowControl` sets it at the first message
     load: ServiceLoad | None = None
     phase: Phase = Phase.WAITING
     # Of the message under way, or of the next one
     kind: Kind = Kind.PREPARE
+    # Likewise; 0 for a compensating step
+    execution: int = 0
     attempt: int = 0
     # The newest attempt with an answer that was not final
     answered_attempt: int = 0
     # When the current attempt is retried
     due_ms: int = NEVER_MS
+    # When its flow gives up on the prepare
+    timeout_ms: int = NEVER_MS
     # Of that message, built once: a retry carries the same bytes
     request: bytes = b""
     # The stored vote
@@ -295,7 +404,7 @@ class StepProgress(msgspec.Struct, eq=False):
     first_sent_ms: int = 0
     # It counts among the steps that wait for its service: see `FlowControl`
     awaits_service: bool = False
-    # It counts among those whose service waits for an external call
+    # It counts among those whose service waits for an external call or a lock
     awaits_outside: bool = False
     # The service reported that it works on this attempt
     working: bool = False
@@ -314,6 +423,31 @@ class StepProgress(msgspec.Struct, eq=False):
         return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
 
 
+class Waiter(NamedTuple):
+    """The lock that a step waits for, and since when it has waited, in Unix ms."""
+
+    lock: LockWait
+    since_ms: int
+
+
+class Execution(msgspec.Struct, eq=False):
+    """The current run of a transaction's locking steps; `Executions` maintains it."""
+
+    number: int
+    # It follows a lock conflict, so its reads take exclusive locks
+    exclusive: bool = False
+    # An older transaction waits for one of its locks
+    is_wounded: bool = False
+    # By step
+    waiters: dict[str, Waiter] = {}
+    # Steps of the previous execution whose rollback has not been acknowledged
+    releasing: int = 0
+    # When it has held locks for too long, on the shard's clock
+    expires_ms: int = NEVER_MS
+    # A step and a key that it has locked, if an inquiry has named one
+    held: tuple[str, str] | None = None
+
+
 class ServiceLoad:
     """What one shard knows about one service; `FlowControl` maintains it."""
 
@@ -323,6 +457,7 @@ class ServiceLoad:
         "breaker",
         "budget",
         "finished",
+        "has_locks",
         "poll_budget",
         "prepared",
         "waiting",
@@ -335,8 +470,9 @@ class ServiceLoad:
         self.finished: dict[str, Histogram] = {}
         # Steps that wait for the service itself
         self.waiting = 0
-        # Steps whose service waits for an external call, by operation
+        # Steps whose service waits for an external call or a lock, by operation
         self.awaiting_outside: Counter[str] = Counter()
+        self.has_locks = False
         # Moving average of the time to answer a first attempt
         self.answer_ms = 0.0
         self.budget, self.poll_budget = budget, poll_budget
@@ -470,6 +606,8 @@ def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
             decided.attempts,
             applied=txn.is_applied,
         )
+    if txn.flow is not None:
+        return txn.flow.committed(decided, number, applied=txn.is_applied)
     results = [
         StepResult(name, p.result)
         for name, p in txn.steps.items()
@@ -487,16 +625,25 @@ def build_request(txn: Transaction, step: Step, new_context: ContextMaker = fres
     """The step's request, from the input and the results of the steps before it.
 
     Raises:
-        BuilderError: the builder failed, or the request is too large.
+        BuilderError: the input is unreadable, the builder failed, or the request is too large.
     """
     assert txn.saga is not None
+    if txn.input is None:
+        # A recovered transaction may have been decided without it
+        try:
+            txn.input = txn.saga.decode_input(txn.begun.input)
+        except DefiniteError as error:
+            raise BuilderError(f"cannot read the stored input: {error.message}") from None
     results: dict[str, Any] = {}
     if names := txn.saga.reads[step.name]:
         decoded = txn.results
         for name in filterfalse(decoded.__contains__, names):
             decoded[name] = decode_plain(txn.steps[name].result or b"")
         results = dict(zip(names, map(decoded.__getitem__, names)))  # noqa: B905 - one length
-    request = step.build(Context(txn.id, txn.input, results), new_context)
+    abort = None
+    if step.after_abort and (decided := txn.decided) is not None:
+        abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
+    request = step.build(Context(txn.id, txn.input, results, abort), new_context)
     if len(request) > REQUEST_BYTES_MAX:
         raise BuilderError(f"made a request of {len(request)} bytes, at most {REQUEST_BYTES_MAX}")
     return request
@@ -510,20 +657,28 @@ def is_ready(txn: Transaction, step: Step) -> bool:
     return True
 
 
-def finish_kind(txn: Transaction, step: Step) -> Kind:
-    """The message that ends a step of a decided transaction."""
-    if step.after_commit:
-        return Kind.PERFORM
-    return Kind.COMMIT if txn.state is State.COMMITTING else Kind.ROLLBACK
+def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
+    """Whether a step that prepares is committed or rolled back.
+
+    A flow's COMMIT names the steps that commit. Lock rows follow the decision's execution instead,
+    because the rollback of one step would drop the rows that commit too.
+    """
+    if decided.decision is _ABORT:
+        return Kind.ROLLBACK
+    if is_locking or decided.commits is None or step in decided.commits:
+        return Kind.COMMIT
+    return Kind.ROLLBACK
 
 
-def pending_kind(txn: Transaction, progress: StepProgress) -> Kind:
+def pending_kind(progress: StepProgress) -> Kind:
     """The message that a step has been sent and not answered, or gets next."""
-    return Kind.PREPARE if progress.phase is Phase.SENT else finish_kind(txn, progress.step)
+    return Kind.PERFORM if progress.step.is_performed else progress.kind
 
 
-def unknown_results(txn: Transaction, step: Step) -> list[str]:
+def unknown_results(txn: Transaction, step: Step | StagedStep) -> list[str]:
     """The steps whose results this one reads and that are not known yet."""
+    if not step.after:
+        return []
     assert txn.saga is not None
     names = []
     # Normally a step's own predecessors were known when it was sent

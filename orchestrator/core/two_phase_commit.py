@@ -1,29 +1,38 @@
 """The protocol of one transaction: prepare its steps in order, decide once, then finish every step.
 
 The coordinator calls a method here when something has happened to a transaction: its Begun is
-durable, a participant replied, the log stored a decision, a timer is due.
+durable, a participant replied, the log stored a decision, a timer is due. A saga's definition says
+which steps are prepared next, and a flow's function does. Everything else is the same for both.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Collection, Iterable
+from typing import Protocol
 
 from raytx.orchestrator.core.counters import Counts
-from raytx.orchestrator.core.effects import CoreCall, LogEvent
-from raytx.orchestrator.core.flow_control import FlowControl, FlowControlPolicy
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import (
+    Executions,
+    describe_hold,
+    describe_wait,
+    execution_of,
+    finishing_execution,
+)
+from raytx.orchestrator.core.flow_progress import StagedStep
+from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State, StepAnswer
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, RollbackOrder, Step
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
+    WHOLE_TRANSACTION,
     Event,
     OpenTransactions,
     Phase,
     Stage,
     StepProgress,
-    Timers,
     Transaction,
     Trust,
     build_request,
@@ -37,10 +46,6 @@ from raytx.orchestrator.core.waiting import note_wait, review_waits
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.limits import clipped
 
-# The id of a timer that concerns no transaction
-NO_TRANSACTION = ""
-# How often a message to a paused service is looked at again
-PAUSED_CHECK_MS = 1_000
 # How long an outcome waits for its commits or rollbacks by default
 APPLY_WAIT_MS = 1_000
 
@@ -62,6 +67,17 @@ _PREPARE, _COMMIT, _YES, _ACK, _FENCED = (
     Status.ACK,
     Status.FENCED,
 )
+_ROLLBACK, _ABORT = Kind.ROLLBACK, Decision.ABORT
+
+
+class FlowDriver(Protocol):
+    """Chooses the steps of flows, and proposes their decisions; see `FlowStages`."""
+
+    def start(self, txn: Transaction) -> None:
+        """Run the function from its first line, also for a new execution."""
+
+    def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
+        """A step has voted or failed."""
 
 
 class TwoPhaseCommit:
@@ -74,21 +90,22 @@ class TwoPhaseCommit:
     def __init__(
         self,
         call: CoreCall,
-        timers: Timers,
+        delivery: Delivery,
         open_transactions: OpenTransactions,
-        policy: FlowControlPolicy,
+        *,
+        serializable: Collection[str],
         apply_wait_ms: int,
     ) -> None:
-        self._call = call
+        self._call, self._delivery, self._open = call, delivery, open_transactions
         self._apply_wait_ms = apply_wait_ms
-        self.flow_control = FlowControl(policy, call.log)
+        self.flow_control = delivery.flow_control
+        self.executions = Executions(call, delivery, serializable)
+        self._serializable = self.executions.serializable
         self.counts = Counts()
-        # Services that get no prepare and no perform, since an operator paused them
-        self.paused: frozenset[str] = frozenset()
-        # Set by `Recovery`: gets a committed suspect when it has a request to build
+        # Set by `Recovery`: gets a decided suspect when it has a request to build
         self.request_trial: Callable[[Transaction], None]
-        self._timers = timers
-        self._open = open_transactions
+        # Set by `FlowStages`
+        self.flows: FlowDriver
 
     def start(self, txn: Transaction) -> None:
         """Begun is durable: send the first prepares, or abort if a caller cancelled meanwhile."""
@@ -98,34 +115,50 @@ class TwoPhaseCommit:
             self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
             return
         assert txn.saga is not None
+        if txn.flow is not None:
+            self.flows.start(txn)
         for step in txn.saga.roots:
             if txn.deciding is None:
-                self._send_prepare(txn, txn.steps[step.name])
+                self.send_prepare(txn, txn.steps[step.name])
         # After the prepares: their attempts are mostly due earlier, so that one timer is enough
-        self.arm(txn, txn.deadline_ms)
+        self._delivery.arm(txn, txn.deadline_ms)
+
+    def send_prepare(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send a step's first prepare, unless the breaker of its service holds it back."""
+        if self.flow_control.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
+            # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo
+            return
+        step = progress.step
+        if isinstance(step, StagedStep):
+            progress.request = step.request
+        else:
+            try:
+                progress.request = build_request(txn, step, self._call.new_context)
+            except BuilderError as error:
+                self._on_builder_error(txn, progress, error)
+                return
+        progress.phase = _SENT
+        if step.service in self._serializable:
+            progress.execution = execution_of(txn).number
+        self._delivery.send(txn, progress)
 
     def on_reply(self, txn: Transaction, reply: Reply) -> None:
         progress = txn.steps.get(reply.step)
         if progress is None:
-            self._log(
-                txn,
-                "unknown_step",
-                "ERROR",
-                step=reply.step,
-                code=reply.code,
-                message=reply.message,
-            )
+            self._on_unknown_step(txn, reply)
         elif reply.status is _FENCED:
             self._call.effects.fenced.add(txn.partition)
-        elif reply.kind is not progress.kind:
+        elif reply.kind is not progress.kind or reply.execution != progress.execution:
             # It answers an earlier message of the step
             return
         elif progress.phase is _SENT:
             self._on_vote(txn, progress, reply)
         elif progress.phase is _FINISHING:
             self._on_finish_reply(txn, progress, reply)
+        elif progress.phase is Phase.RELEASING:
+            self._on_release_reply(txn, progress, reply)
         if txn.waits:
-            self._review_waits(txn)
+            self.review_waits(txn)
 
     def decide_abort(
         self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
@@ -138,10 +171,7 @@ class TwoPhaseCommit:
             return
         step = progress.step if progress else None
         attempts = progress.tries if progress else 0
-        # For a COMMIT this is not needed: no step is due when all have voted yes
-        for each in txn.steps.values():
-            each.due_ms = NEVER_MS
-        self._decide(
+        self.decide(
             txn,
             Decided(
                 txn.id,
@@ -152,24 +182,42 @@ class TwoPhaseCommit:
                 step.service if step else "",
                 step.name if step else "",
                 attempts,
+                flow=txn.flow.end_of_abort() if txn.flow else None,
             ),
         )
 
-    def hold(self, txn: Transaction, detail: str = "") -> None:
+    def decide(self, txn: Transaction, decided: Decided) -> None:
+        """Propose a decision. From now on no prepare is sent, and no execution restarts."""
+        txn.deciding = decided
+        # For a COMMIT this is not needed: no step is due when all have answered
+        if decided.decision is _ABORT:
+            txn.stop_preparing()
+            if txn.decision_may_be_lost:
+                detail = f"; the retry did not commit ({decided.code}: {decided.message})"
+                self.hold_lost_decision(txn, detail)
+                return
+        self._call.append(decided)
+
+    def on_fault(self, txn: Transaction, code: str, message: str) -> None:
+        """The app's code fails for an undecided transaction: abort it, unless it has slept.
+
+        A flow that has slept is parked with its holds, so that a bad release cannot abort weeks of
+        transactions.
+        """
+        if txn.flow is None or not txn.flow.has_slept or txn.decision_may_be_lost:
+            self.decide_abort(txn, code, message)
+            return
+        txn.stop_preparing()
+        txn.deadline_ms, txn.flow.is_marked = NEVER_MS, True
+        self._hold(txn, code, message)
+
+    def hold_lost_decision(self, txn: Transaction, detail: str = "") -> None:
         """Park an undecided transaction whose decision the log may have lost."""
-        txn.stage = Stage.HELD
-        for progress in txn.steps.values():
-            progress.waits = False
-            if progress.awaits_service or progress.awaits_outside:
-                self.flow_control.stop_waiting(progress)
-        self._review_waits(txn)
-        self._open.update_slot(txn)
         message = clipped(
             "a failover or restore of the database may have lost its decision, and other systems "
             f"may have acted on it{detail}"
         )
-        self._call.append(Parked(txn.id, "", ErrorCode.FAILOVER, message, self._call.wall_ms))
-        self._log(txn, "parked", "ERROR", code=ErrorCode.FAILOVER, message=message)
+        self._hold(txn, ErrorCode.FAILOVER, message)
 
     def on_decided(self, txn: Transaction, decided: Decided) -> None:
         """The log has stored this decision: finish every step, and report the outcome."""
@@ -179,18 +227,23 @@ class TwoPhaseCommit:
             return
         # Otherwise an earlier incarnation has counted it
         if txn.deciding is not None:
-            self.counts.decide(
-                txn.begun.saga, decided.code, self._call.wall_ms - txn.begun.began_ms
-            )
+            wakes = txn.flow.records.wakes if txn.flow else None
+            began_ms = wakes[-1].at_ms if wakes else txn.begun.began_ms
+            self.counts.decide(txn.begun.saga, decided.code, self._call.wall_ms - began_ms)
         txn.deciding = None
         txn.decided = decided
+        if txn.stage is Stage.HELD:
+            # The cancel of a sleeper has crossed its wake
+            txn.stage = Stage.RESUMED
         txn.move(durable_event(decided.decision))
         if not txn.may_be_parked or not txn.has_parked_finish:
             txn.apply_until_ms = self._call.now_ms + self._apply_wait_ms
-        if decided.decision is Decision.ABORT:
-            # Steps that are performed after a commit have nothing to do
-            txn.unfinished -= txn.performs_waiting
-            self._log(
+        if decided.decision is _ABORT or txn.flow is not None:
+            txn.stop_preparing()
+            txn.plan_finish(decided)
+            self.unmark_flow(txn)
+        if decided.decision is _ABORT:
+            self._delivery.log(
                 txn,
                 "aborted",
                 "INFO",
@@ -201,18 +254,30 @@ class TwoPhaseCommit:
                 message=decided.message,
             )
         if txn.waits:
-            self._review_waits(txn)
+            self.review_waits(txn)
         self.finish(txn)
+
+    def unmark_flow(self, txn: Transaction) -> None:
+        """Record that a parked flow has got past its fault: it is decided, or about to sleep.
+
+        Until then the mark stays, because it keeps a recovery from applying the old deadline.
+        """
+        if txn.flow is not None and txn.flow.is_marked:
+            txn.flow.is_marked = False
+            self._call.append(Parked(txn.id, WHOLE_TRANSACTION, "", "", self._call.wall_ms))
 
     def finish(self, txn: Transaction) -> None:
         """Send commits, rollbacks and performs and report the outcome, as far as possible now."""
+        assert txn.decided is not None
         commit = txn.state is _COMMITTING
+        # A flow's COMMIT names its steps; every other step is rolled back, even one that refused
+        named = None if txn.decided.commits is None else set(txn.decided.commits)
         for progress in txn.steps.values():
-            if progress.phase >= _FINISHING or progress.step.after_commit:
+            if progress.phase >= _FINISHING or progress.step.is_performed:
                 continue
-            if commit:
+            if commit and (named is None or progress.step.name in named):
                 self._send_finish(txn, progress, _COMMIT)
-            elif progress.phase is not Phase.WAITING or txn.recovered:
+            elif progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None:
                 self._rollback_in_order(txn, progress)
             else:
                 # Its prepare was never sent: there is nothing to undo
@@ -220,8 +285,7 @@ class TwoPhaseCommit:
                 txn.unfinished -= 1
                 txn.unapplied -= 1
         self.report_outcome(txn)
-        if commit:
-            self.perform_ready(txn)
+        self.perform_ready(txn)
         self.end_if_done(txn)
 
     def report_outcome(self, txn: Transaction) -> None:
@@ -237,26 +301,26 @@ class TwoPhaseCommit:
         ):
             return
         if self._call.now_ms < txn.apply_until_ms and not txn.is_applied:
-            self.arm(txn, txn.apply_until_ms)
+            self._delivery.arm(txn, txn.apply_until_ms)
             return
         for caller in txn.callers:
             self._call.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
         txn.callers.clear()
 
-    def perform_ready(self, txn: Transaction, acknowledged: Step | None = None) -> None:
-        """Send Perform to the steps after the commit whose inputs are known.
+    def perform_ready(
+        self, txn: Transaction, acknowledged: Step | StagedStep | None = None
+    ) -> None:
+        """Send Perform to the steps after the decision whose inputs are known.
 
-        A step is parked if it reads the result of a step that an operator resolved, because that
-        result stays unknown. Pass `acknowledged` if only that step has changed.
+        Steps after an abort wait for the rollbacks. A step is parked if it reads the result of a
+        step that an operator resolved, because that result stays unknown. Pass `acknowledged` if
+        only that step has changed.
         """
-        assert txn.saga is not None
-        if not txn.performs_waiting:
+        if not txn.performs_waiting or txn.state is _PREPARING:
             return
-        steps = txn.saga.performs
-        if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
-            # The results of all prepares are known, so only the direct successors can be ready
-            steps = txn.saga.followers[acknowledged.name]
-        for step in steps:
+        if txn.state is _ABORTING and not txn.is_rolled_back:
+            return
+        for step in _performs_to_try(txn, acknowledged):
             progress = txn.steps[step.name]
             if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
                 # One that an earlier incarnation parked has no due time, and is tried again
@@ -277,7 +341,7 @@ class TwoPhaseCommit:
         """End the transaction if every step has been acknowledged or resolved."""
         if txn.may_be_parked:
             self._open.update_slot(txn)
-        if txn.unfinished or txn.saga is None or txn.state not in (_COMMITTING, _ABORTING):
+        if txn.unfinished or txn.is_undefined or txn.state not in (_COMMITTING, _ABORTING):
             # Without the saga's definition it is unknown which steps must be acknowledged
             return
         if not txn.ended:
@@ -295,26 +359,28 @@ class TwoPhaseCommit:
         self.forget(txn)
 
     def forget(self, txn: Transaction) -> None:
-        """Remove a transaction that has ended or belongs to another shard."""
+        """Remove a transaction that has ended, sleeps, or belongs to another shard."""
         for progress in txn.steps.values():
             if progress.awaits_service or progress.awaits_outside:
                 self.flow_control.stop_waiting(progress)
+        if txn.flow is not None:
+            txn.flow.stop()
         self._open.forget(txn)
 
     def on_due(self, txn: Transaction) -> None:
         """A timer of the transaction is due: its deadline, attempts to retry, or its outcome."""
-        if (
-            txn.state is State.PREPARING
-            and txn.deciding is None
-            and self._call.now_ms >= txn.deadline_ms
-        ):
+        now_ms = self._call.now_ms
+        if txn.state is State.PREPARING and txn.deciding is None and now_ms >= txn.expires_ms:
             self._abort_at_deadline(txn)
-        for progress in txn.steps.values():
+        # A flow that gives up on a step may add others
+        for progress in list(txn.steps.values()):
             # No step is due while a decision is on its way
-            if progress.due_ms <= self._call.now_ms:
+            if progress.timeout_ms <= now_ms:
+                self._time_out(txn, progress)
+            elif progress.due_ms <= now_ms:
                 self.retry_step(txn, progress)
         if txn.waits:
-            self._review_waits(txn)
+            self.review_waits(txn)
         self._rearm(txn)
         self.report_outcome(txn)
 
@@ -325,22 +391,19 @@ class TwoPhaseCommit:
 
         If an operator asks for it, the previous attempt counts as neither unanswered nor the last.
         """
-        if self.paused and self._blocked_by_pause(txn, progress, pending_kind(txn, progress)):
+        delivery = self._delivery
+        if delivery.paused and delivery.blocked_by_pause(txn, progress, pending_kind(progress)):
             return
         unanswered = progress.attempt > progress.answered_attempt and not by_operator
         if unanswered:
             self.flow_control.on_timeout(txn.id, progress, self._call.now_ms)
         if progress.phase is Phase.SENT:
-            if (unanswered or progress.working) and progress.step.prepare_retry.exhausted(
-                progress.attempt - progress.polls
-            ):
-                self._abort_unavailable(txn, progress)
-            elif not self._postponed(txn, progress):
-                self._resend(txn, progress, unanswered=unanswered)
-        elif progress.phase is Phase.FINISHING:
+            self._resend_prepare(txn, progress, unanswered=unanswered)
+        elif progress.phase in (Phase.FINISHING, Phase.RELEASING):
             if (
                 not by_operator
                 and not progress.parked
+                and progress.phase is Phase.FINISHING
                 and progress.step.finish_retry.exhausted(progress.attempt - progress.polls)
             ):
                 self._park(
@@ -349,34 +412,47 @@ class TwoPhaseCommit:
                     progress.error_code or ErrorCode.SERVICE_UNAVAILABLE,
                     progress.error_message or f"no answer after {progress.attempt} attempts",
                 )
-            if not self._postponed(txn, progress):
-                self._resend(txn, progress, unanswered=unanswered)
+            delivery.resend(txn, progress, unanswered=unanswered)
         else:
             # A prepare that was held back, or a perform whose request could not be built
             progress.due_ms = NEVER_MS
-            (self._perform if progress.step.after_commit else self._send_prepare)(txn, progress)
+            (self._perform if progress.step.is_performed else self.send_prepare)(txn, progress)
 
-    def arm(self, txn: Transaction, due_ms: int) -> None:
-        """Set a timer for the transaction, unless it has one that is due earlier."""
-        if due_ms < txn.armed_ms:
-            txn.armed_ms = due_ms
-            self._timers.arm(txn.id, due_ms)
-
-    def arm_tick(self, due_ms: int) -> None:
-        """Set a timer that concerns no transaction, so that `Coordinator.tick` is called."""
-        self._timers.arm(NO_TRANSACTION, due_ms)
+    def review_waits(self, txn: Transaction) -> None:
+        """Bring the log up to date with the steps that wait on `NotYet`."""
+        self._call.effects.records += review_waits(txn, self._call.now_ms, self._call.wall_ms)
+        self._open.update_slot(txn)
 
     def _rearm(self, txn: Transaction) -> None:
         txn.armed_ms = NEVER_MS
-        due_ms = min((p.due_ms for p in txn.steps.values()), default=NEVER_MS)
+        due_ms = min((min(p.due_ms, p.timeout_ms) for p in txn.steps.values()), default=NEVER_MS)
         if txn.state is State.PREPARING and txn.deciding is None:
-            due_ms = min(due_ms, txn.deadline_ms)
-        if due_ms < NEVER_MS:
-            self.arm(txn, due_ms)
+            due_ms = min(due_ms, txn.expires_ms)
+        self._delivery.arm(txn, due_ms)
 
-    def _review_waits(self, txn: Transaction) -> None:
-        self._call.effects.records += review_waits(txn, self._call.now_ms, self._call.wall_ms)
-        self._open.update_slot(txn)
+    def _hold(self, txn: Transaction, code: str, message: str) -> None:
+        """Park an undecided transaction until an operator retries or cancels it."""
+        txn.stage = Stage.HELD
+        for progress in txn.steps.values():
+            progress.waits = False
+            if progress.awaits_service or progress.awaits_outside:
+                self.flow_control.stop_waiting(progress)
+        self.executions.release_idle(txn)
+        self.review_waits(txn)
+        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, self._call.wall_ms))
+        self._delivery.log(txn, "parked", "ERROR", code=code, message=message)
+
+    def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:
+        # A flow forgets the steps of its earlier executions
+        if txn.flow is None or not reply.execution:
+            self._delivery.log(
+                txn,
+                "unknown_step",
+                "ERROR",
+                step=reply.step,
+                code=reply.code,
+                message=reply.message,
+            )
 
     def _on_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if txn.state is not _PREPARING or txn.deciding is not None:
@@ -385,11 +461,15 @@ class TwoPhaseCommit:
         if status is _YES:
             self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
             progress.phase, progress.result, progress.due_ms = _VOTED, reply.result, NEVER_MS
+            if progress.execution:
+                self.executions.on_yes(txn, progress)
             self._on_yes(txn, progress)
         elif status in (Status.NO, Status.VIOLATION):
             self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
             progress.phase = Phase.REFUSED
-            self.decide_abort(txn, reply.code or ErrorCode.VIOLATION, reply.message, progress)
+            self._fail_step(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+        elif reply.lock is not None:
+            self.executions.on_wait(txn, progress, reply.lock)
         elif status is Status.WORKING:
             self._on_working(txn, progress, reply)
         elif reply.attempt == progress.attempt:
@@ -397,63 +477,108 @@ class TwoPhaseCommit:
             self._retry_prepare(txn, progress, reply)
 
     def _on_yes(self, txn: Transaction, progress: StepProgress) -> None:
-        """Decide COMMIT if this is the last vote, else prepare the steps that waited for it."""
+        """Decide COMMIT if this is a saga's last vote, else prepare the steps that follow it."""
+        if txn.flow is not None:
+            answer = StepAnswer(progress.step.name, progress.result or b"")
+            self.flows.on_answer(txn, progress, answer)
+            return
         assert txn.saga is not None
         txn.votes_missing -= 1
         if not txn.votes_missing:
-            decided = Decided(txn.id, Decision.COMMIT, self._call.wall_ms, outline=txn.saga.outline)
-            self._decide(txn, decided)
-            return
-        for step in txn.saga.dependents[progress.step.name]:
-            if txn.deciding is None and is_ready(txn, step):
-                self._send_prepare(txn, txn.steps[step.name])
+            decided = Decided(
+                txn.id,
+                Decision.COMMIT,
+                self._call.wall_ms,
+                outline=txn.saga.outline,
+                execution=txn.execution_number,
+            )
+            self.decide(txn, decided)
+        elif txn.execution is None:
+            self._prepare_ready(txn, txn.saga.dependents[progress.step.name])
+        else:
+            self._prepare_ready(txn, self.executions.unblocked(txn))
 
-    def _decide(self, txn: Transaction, decided: Decided) -> None:
-        txn.deciding = decided
-        if txn.decision_may_be_lost and decided.decision is Decision.ABORT:
-            self.hold(txn, f"; the retry did not commit ({decided.code}: {decided.message})")
+    def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
+        for step in steps:
+            if txn.deciding is None and is_ready(txn, step):
+                self.send_prepare(txn, txn.steps[step.name])
+
+    def _on_release_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Begin the next execution when the last step of the previous one is rolled back."""
+        if txn.deciding is not None:
             return
-        self._call.append(decided)
+        if reply.status is not _ACK:
+            # Its timer repeats the rollback
+            progress.answered_attempt = max(progress.answered_attempt, reply.attempt)
+            return
+        self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+        if not self.executions.on_released(txn, progress):
+            return
+        if txn.flow is not None:
+            self.flows.start(txn)
+        else:
+            self._prepare_ready(txn, self.executions.unblocked(txn))
+
+    def _fail_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        """Abort the transaction, unless it is a flow, which may go on without the step.
+
+        A flow cannot do without a locking step: a refusal keeps no read locks, so a fallback that
+        is based on it would not be serializable.
+        """
+        if txn.flow is None or progress.step.service in self._serializable:
+            self.decide_abort(txn, code, message, progress)
+            return
+        progress.phase = Phase.REFUSED
+        self._delivery.withdraw(txn, progress)
+        self.flows.on_answer(txn, progress, StepAnswer(progress.step.name, b"", str(code), message))
+
+    def _resend_prepare(
+        self, txn: Transaction, progress: StepProgress, *, unanswered: bool
+    ) -> None:
+        if not unanswered and txn.lock_wait_of(progress) is not None:
+            self.executions.remind(txn, progress)
+        elif (unanswered or progress.working) and progress.step.prepare_retry.exhausted(
+            progress.attempt - progress.polls
+        ):
+            self._fail_step(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress))
+        else:
+            self._delivery.resend(txn, progress, unanswered=unanswered)
 
     def _retry_prepare(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         policy = progress.step.prepare_retry
         failed = reply.status is not Status.NOT_YET
         progress.error_code = reply.code if failed else ""
         progress.error_message = reply.message
-        self._log_step(txn, "retry", "DEBUG", progress, reply)
+        self._delivery.log_step(txn, "retry", progress, reply)
+        if progress.execution:
+            execution_of(txn).waiters.pop(progress.step.name, None)
         if failed and policy.exhausted(progress.attempt - progress.polls):
-            self._abort_unavailable(txn, progress)
+            self._fail_step(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress))
             return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
-        progress.due_ms = self._call.now_ms + max(delay_ms, reply.retry_after_ms)
-        self.arm(txn, progress.due_ms)
+        self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
 
-    def _abort_unavailable(self, txn: Transaction, progress: StepProgress) -> None:
-        step, tries = progress.step, progress.tries
+    def _time_out(self, txn: Transaction, progress: StepProgress) -> None:
+        message = f"its timeout passed while {_waited_for(txn, progress)}"
         if progress.error_code:
-            last = f"{progress.error_code}: {progress.error_message}"
-            why = f"step {step.name!r} failed at {step.service}, attempts: {tries}; last: {last}"
-        else:
-            why = f"{step.service} did not answer step {step.name!r} after {tries} attempts"
-        self.decide_abort(txn, ErrorCode.SERVICE_UNAVAILABLE, why, progress)
+            message += f"; last: {progress.error_code}: {progress.error_message}"
+        self._fail_step(txn, progress, ErrorCode.TIMEOUT, clipped(message))
 
     def _abort_at_deadline(self, txn: Transaction) -> None:
+        """Abort a transaction whose deadline has passed, or that has held locks for too long."""
         # Sent, or held back
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
-        failing = next((p for p in pending if p.error_code), None)
-        if failing is not None:
-            self._abort_unavailable(txn, failing)
+        if self._call.now_ms < txn.deadline_ms:
+            why = describe_hold(txn)
+        elif failing := next((p for p in pending if p.error_code), None):
+            self.decide_abort(txn, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(failing), failing)
             return
+        else:
+            why = f"not decided within {txn.duration_ms} ms"
         # There is none where the saga is not deployed
-        first = pending[0] if pending else None
-        waits = f" while step {first.step.name!r} waited for {first.step.service}" if first else ""
-        if first and first.outside_calls:
-            waits += f", which waited for an answer from outside (calls: {first.outside_calls})"
-        elif first and first.waits:
-            waits += f": {txn.waits[first.step.name].reason}"
-        self.decide_abort(
-            txn, ErrorCode.TIMEOUT, f"not decided within {txn.begun.duration_ms} ms{waits}", first
-        )
+        first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
+        waits = f" while {_waited_for(txn, first)}" if first else ""
+        self.decide_abort(txn, ErrorCode.TIMEOUT, why + waits, first)
 
     def _on_finish_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is not _ACK and not _has_no_result(txn, progress, reply):
@@ -466,20 +591,19 @@ class TwoPhaseCommit:
             txn.unsettled -= 1
         else:
             txn.unfinished -= 1
+        txn.unapplied -= not progress.step.is_performed
         if progress.result is None:
             progress.result = reply.result
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
             self._call.append(Parked(txn.id, progress.step.name, "", "", self._call.wall_ms))
-        if not progress.step.after_commit:
-            txn.unapplied -= 1
-        if txn.callers and (txn.recovered or not txn.unapplied):
+        # After a recovery, the outcome may also have waited for this result
+        if txn.callers and (not txn.unapplied or txn.stage is not _RUNNING):
             self.report_outcome(txn)
-        if txn.state is _COMMITTING:
-            if txn.performs_waiting:
-                self.perform_ready(txn, progress.step)
-        elif txn.saga is not None and txn.saga.rollback_order is RollbackOrder.REVERSED:
+        if progress.kind is _ROLLBACK and txn.rolls_back_in_reverse:
             self._rollback_before(txn, progress.step)
+        if txn.performs_waiting:
+            self.perform_ready(txn, progress.step)
         if not txn.unfinished or txn.may_be_parked:
             self.end_if_done(txn)
 
@@ -498,7 +622,7 @@ class TwoPhaseCommit:
     def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         policy = progress.step.finish_retry
         progress.error_code, progress.error_message = reply.code, reply.message
-        self._log_step(txn, "retry", "DEBUG", progress, reply)
+        self._delivery.log_step(txn, "retry", progress, reply)
         # A perform, or a commit at a provider outside. An operator has to look at it
         refused = reply.status is Status.NO
         if refused or policy.exhausted(progress.attempt - progress.polls):
@@ -512,8 +636,7 @@ class TwoPhaseCommit:
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
             delay_ms = policy.backoff_ms_max
-        progress.due_ms = self._call.now_ms + max(delay_ms, reply.retry_after_ms)
-        self.arm(txn, progress.due_ms)
+        self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
 
     def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Mark a step as one that needs an operator; its message is retried slowly."""
@@ -533,7 +656,7 @@ class TwoPhaseCommit:
                 progress.step.service,
             )
         )
-        self._log(
+        self._delivery.log(
             txn,
             "parked",
             "ERROR",
@@ -543,14 +666,11 @@ class TwoPhaseCommit:
             code=str(code),
             message=message,
         )
-        if not progress.step.after_commit:
+        if not progress.step.is_performed:
             txn.apply_until_ms = 0
         self.report_outcome(txn)
-        if (
-            txn.state is State.ABORTING
-            and txn.saga is not None
-            and txn.saga.rollback_order is RollbackOrder.REVERSED
-        ):
+        if progress.kind is _ROLLBACK:
+            # Earlier rollbacks and the steps after an abort do not wait for a parked rollback
             self.finish(txn)
 
     def _note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
@@ -576,73 +696,80 @@ class TwoPhaseCommit:
         )
         # Two calls for one step are enough: a slow system outside must not get more and more calls
         again_ms = CALL_MS_MAX if reply.calls >= CALLS_MAX else CALL_AGAIN_MS
-        progress.due_ms = self._call.now_ms + max(policy.attempt_timeout_ms, again_ms)
-        self.arm(txn, progress.due_ms)
+        self._delivery.retry_at(txn, progress, max(policy.attempt_timeout_ms, again_ms))
 
-    def _send_prepare(self, txn: Transaction, progress: StepProgress) -> None:
-        if self.flow_control.open_breakers and self._blocked_by_breaker(txn, progress):
-            # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo
-            return
-        try:
-            progress.request = build_request(txn, progress.step, self._call.new_context)
-        except BuilderError as error:
-            self._on_builder_error(txn, progress, error)
-            return
-        progress.phase = _SENT
-        self._send(txn, progress)
-
-    def _rollback_before(self, txn: Transaction, step: Step) -> None:
+    def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
         """A step is rolled back: go on with the steps that were prepared before it."""
-        for name in txn.steps if txn.may_be_parked else step.after:
+        names: Iterable[str] = txn.steps if txn.may_be_parked or self._serializable else step.after
+        if isinstance(step, StagedStep):
+            names = txn.steps if txn.stage_to_roll_back() < step.stage else ()
+        for name in names:
             progress = txn.steps[name]
-            if progress.phase < _FINISHING and not progress.step.after_commit:
+            if progress.phase < _FINISHING and not progress.step.is_performed:
                 self._rollback_in_order(txn, progress)
 
     def _rollback_in_order(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the rollback, unless the saga's order asks for another step's rollback first.
 
-        A parked step does not hold up the others.
+        Locks are released at once, since that runs none of the app's code.
         """
+        if (
+            not txn.rolls_back_in_reverse
+            or progress.step.service in self._serializable
+            or not self._follows_a_rollback(txn, progress.step)
+        ):
+            self._send_finish(txn, progress, Kind.ROLLBACK)
+
+    def _follows_a_rollback(self, txn: Transaction, step: Step | StagedStep) -> bool:
+        """Whether a later step is not rolled back yet; a parked one does not hold up the others."""
+        if isinstance(step, StagedStep):
+            return step.stage < txn.stage_to_roll_back()
         assert txn.saga is not None
-        if txn.saga.rollback_order is RollbackOrder.REVERSED:
-            # A direct successor waits for its own successors, unless it is parked
-            name = progress.step.name
-            for step in txn.saga.prepares if txn.may_be_parked else txn.saga.dependents[name]:
-                other = txn.steps[step.name]
-                if (
-                    name in txn.saga.ancestors[step.name]
-                    and other.phase is not Phase.DONE
-                    and not other.parked
-                    and (other.phase is not Phase.WAITING or txn.recovered)
-                ):
-                    return
-        self._send_finish(txn, progress, Kind.ROLLBACK)
+        # A direct successor waits for its own successors, unless it is parked or a locking step
+        may_be_skipped = txn.may_be_parked or self._serializable
+        for later in txn.saga.prepares if may_be_skipped else txn.saga.dependents[step.name]:
+            other = txn.steps[later.name]
+            if (
+                step.name in txn.saga.ancestors[later.name]
+                and other.phase is not Phase.DONE
+                and not other.parked
+                and (other.phase is not Phase.WAITING or txn.recovered)
+            ):
+                return True
+        return False
 
     def _perform(self, txn: Transaction, progress: StepProgress) -> None:
-        if txn.trust is _SUSPECT:
+        step = progress.step
+        if isinstance(step, StagedStep) and step.after_commit:
+            request: bytes | None = step.request
+        else:
+            request = self._built(txn, progress)
+        if request is not None:
+            txn.performs_waiting -= 1
+            self._send_finish(txn, progress, Kind.PERFORM, request)
+
+    def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
+        """The request of a perform; None if its builder fails or may not run now."""
+        if isinstance(progress.step, StagedStep):
+            why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
+            self._park(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
+        elif txn.trust is _SUSPECT:
             self.request_trial(txn)
-            return
-        if txn.trust is _QUARANTINED:
-            self._park(
-                txn,
-                progress,
-                ErrorCode.QUARANTINED,
-                "quarantined: no user code runs for this transaction",
-            )
-            return
-        try:
-            request = build_request(txn, progress.step, self._call.new_context)
-        except BuilderError as error:
-            self._on_builder_error(txn, progress, error)
-            return
-        txn.performs_waiting -= 1
-        self._send_finish(txn, progress, Kind.PERFORM, request)
+        elif txn.trust is _QUARANTINED:
+            why = "quarantined: no user code runs for this transaction"
+            self._park(txn, progress, ErrorCode.QUARANTINED, why)
+        else:
+            try:
+                return build_request(txn, progress.step, self._call.new_context)
+            except BuilderError as error:
+                self._on_builder_error(txn, progress, error)
+        return None
 
     def _on_builder_error(
         self, txn: Transaction, progress: StepProgress, error: BuilderError
     ) -> None:
         message = clipped(f"step {progress.step.name!r}: its request builder {error}")
-        self._log(
+        self._delivery.log(
             txn,
             "builder_failed",
             "ERROR",
@@ -652,117 +779,49 @@ class TwoPhaseCommit:
             message=message,
             traceback=error.traceback,
         )
-        if progress.step.after_commit:
+        if progress.step.is_performed:
             self._park(txn, progress, ErrorCode.BUILDER_FAILED, message)
-            progress.due_ms = self._call.now_ms + progress.step.finish_retry.backoff_ms_max
-            self.arm(txn, progress.due_ms)
+            self._delivery.retry_at(txn, progress, progress.step.finish_retry.backoff_ms_max)
         else:
             self.decide_abort(txn, ErrorCode.BUILDER_FAILED, message, progress)
 
     def _send_finish(
         self, txn: Transaction, progress: StepProgress, kind: Kind, request: bytes = b""
     ) -> None:
-        """Send the first commit, rollback or perform of a step."""
-        progress.phase, progress.kind, progress.request = _FINISHING, kind, request
-        progress.attempt = progress.answered_attempt = 0
-        progress.outside_calls = progress.earlier_tries = progress.polls = 0
-        if txn.callers and self._apply_wait_ms and not progress.step.after_commit:
-            self._call.effects.urgent.add(progress.step.service)
-        if not self.flow_control.open_breakers or not self._blocked_by_breaker(txn, progress):
-            self._send(txn, progress)
+        step, progress.phase = progress.step, _FINISHING
+        if step.service in self._serializable and txn.decided is not None:
+            progress.execution = finishing_execution(txn.decided, kind)
+        if txn.callers and self._apply_wait_ms and not step.is_performed:
+            self._call.effects.urgent.add(step.service)
+        self._delivery.send_first(txn, progress, kind, request)
 
-    def _resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
-        if unanswered:
-            self._log_step(txn, "attempt_timeout", "DEBUG", progress, None)
-        self._send(txn, progress)
 
-    def _send(self, txn: Transaction, progress: StepProgress) -> None:
-        kind, step, now_ms = progress.kind, progress.step, self._call.now_ms
-        if self.paused and self._blocked_by_pause(txn, progress, kind):
-            return
-        progress.attempt = attempt = progress.attempt + 1
-        progress.working = False
-        policy = step.prepare_retry if kind is _PREPARE else step.finish_retry
-        progress.due_ms = due_ms = now_ms + self.flow_control.on_send(progress, policy, now_ms)
-        if due_ms < txn.armed_ms:
-            self.arm(txn, due_ms)
-        self._call.effects.commands[step.service].append(
-            Command(
-                txn.id,
-                step.name,
-                kind,
-                attempt,
-                txn.epoch,
-                step.operation,
-                progress.request,
-                resolved=progress.resolved,
-            )
-        )
+def _performs_to_try(
+    txn: Transaction, acknowledged: Step | StagedStep | None
+) -> Iterable[Step | StagedStep]:
+    if txn.saga is None or txn.flow is not None or txn.state is not _COMMITTING:
+        return [p.step for p in txn.steps.values() if p.step.is_performed]
+    if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
+        # The results of all prepares are known, so only the direct successors can be ready
+        return txn.saga.followers[acknowledged.name]
+    return txn.saga.performs
 
-    def _blocked_by_pause(self, txn: Transaction, progress: StepProgress, kind: Kind) -> bool:
-        """Whether to look at the message later, since an operator paused the service.
 
-        Commits and rollbacks are sent all the same: they release what is held.
-        """
-        if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
-            return False
-        progress.error_code, progress.error_message = (
-            ErrorCode.PAUSED,
-            f"{progress.step.service} is paused by an operator",
-        )
-        progress.due_ms = self._call.now_ms + PAUSED_CHECK_MS
-        self.arm(txn, progress.due_ms)
-        return True
+def _unavailable(progress: StepProgress) -> str:
+    step, tries = progress.step, progress.tries
+    if progress.error_code:
+        last = f"{progress.error_code}: {progress.error_message}"
+        return f"step {step.name!r} failed at {step.service}, attempts: {tries}; last: {last}"
+    return f"{step.service} did not answer step {step.name!r} after {tries} attempts"
 
-    def _blocked_by_breaker(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Whether to look at the message later, since the service's circuit breaker is open."""
-        wait_ms = self.flow_control.breaker_wait_ms(txn.id, progress, self._call.now_ms)
-        if not wait_ms:
-            return False
-        if txn.state is State.PREPARING and not progress.error_code:
-            progress.error_code, progress.error_message = (
-                ErrorCode.UNAVAILABLE,
-                "its circuit breaker is open",
-            )
-        progress.due_ms = self._call.now_ms + wait_ms
-        self.arm(txn, progress.due_ms)
-        return True
 
-    def _postponed(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Whether to retry a message later, because of the breaker or the retry budget."""
-        if self.flow_control.open_breakers and self._blocked_by_breaker(txn, progress):
-            return True
-        if not progress.attempt or self.flow_control.may_retry(progress, self._call.now_ms):
-            return False
-        policy = (
-            progress.step.prepare_retry
-            if progress.phase is Phase.SENT
-            else progress.step.finish_retry
-        )
-        # Spread, so that what waits does not all come back at the same time
-        progress.due_ms = self._call.now_ms + policy.postponed_ms(
-            self._call.now_ms, f"{txn.id}/{progress.step.name}"
-        )
-        self.arm(txn, progress.due_ms)
-        return True
-
-    def _log(self, txn: Transaction, event: str, level: str, **fields: Any) -> None:
-        self._call.log(LogEvent(event, level, txn.id, **fields))
-
-    def _log_step(
-        self, txn: Transaction, event: str, level: str, progress: StepProgress, reply: Reply | None
-    ) -> None:
-        code, message = (reply.code, reply.message) if reply else ("", "")
-        self._log(
-            txn,
-            event,
-            level,
-            service=progress.step.service,
-            step=progress.step.name,
-            attempt=progress.attempt,
-            code=code,
-            message=message,
-        )
+def _waited_for(txn: Transaction, progress: StepProgress) -> str:
+    text = f"step {progress.step.name!r} waited for {progress.step.service}"
+    if (lock := txn.lock_wait_of(progress)) is not None:
+        return f"{text}: {describe_wait(lock)}"
+    if calls := progress.outside_calls:
+        return f"{text}, which waited for an answer from outside (calls: {calls})"
+    return f"{text}: {txn.waits[progress.step.name].reason}" if progress.waits else text
 
 
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:

@@ -68,7 +68,7 @@ def is_confirmed(txn: Transaction) -> bool:
 
 
 def _is_over(txn: Transaction, progress: StepProgress) -> bool:
-    is_decided = txn.decided is not None and not progress.step.after_commit
+    is_decided = txn.decided is not None and not progress.step.is_performed
     return not progress.waits or progress.parked or progress.phase in _ANSWERED or is_decided
 
 

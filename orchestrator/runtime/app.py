@@ -17,6 +17,8 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.old_names import OLD_NAMES, current_name
+from raytx.orchestrator.core.executions import lock_plan
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
@@ -31,8 +33,8 @@ class App:
 
     Args:
         services: the services.
-        sagas: their definitions; an app may have several versions of one saga. The totals of audit
-            and load count transactions of the first saga as orders.
+        sagas: sagas and flows; an app may have several versions of one. The totals of audit and
+            load count transactions of the first saga as orders.
         opening: (saga name, input) of the transactions that write the seed data of the sagas'
             examples, in order. `raytx.testing` and `raytx load --workload MODULE:SAGA` run them.
 
@@ -69,6 +71,14 @@ class App:
             known.add((saga.name, saga.version))
             for step in saga.steps:
                 self._check_step(saga, step)
+            self._check_locks(saga)
+            if isinstance(saga, Flow):
+                self._check_flow(saga)
+
+    @property
+    def serializable(self) -> frozenset[str]:
+        """The names of the serializable services, whose steps take locks."""
+        return frozenset(one.name for one in self.services if one.is_serializable)
 
     def saga(self, name: str, version: int | None = None) -> Saga:
         """Return the saga of that name: the version asked for, or the newest.
@@ -121,11 +131,54 @@ class App:
                 ErrorCode.SAGA_DEFINITION,
                 f"{where}: service {step.service!r} has no operation {step.operation!r}",
             )
-        if prepares == step.after_commit:
-            needs = "perform" if step.after_commit else "prepare, commit and rollback"
+        if service.is_serializable and step.is_performed:
+            when = "after_commit" if step.after_commit else "after_abort"
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where}: {step.service!r} is serializable, so it performs nothing after the "
+                f"decision: remove {when}=True, or use a Service with a perform_ method",
+            )
+        if prepares == step.is_performed:
+            needs = "perform" if step.is_performed else "prepare, commit and rollback"
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION,
                 f"{where}: operation {step.operation!r} of {step.service!r} must have {needs}",
+            )
+        if not (step.compensation or step.is_performed or service.is_serializable):
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where} has neither a compensation nor after_commit=True: name what undoes it, "
+                'as in compensation="release"',
+            )
+
+    def _check_locks(self, saga: Saga) -> None:
+        """Refuse a saga in which a restart would have to undo a compensating step."""
+        plan = lock_plan(saga, self.serializable)
+        for step in saga.prepares:
+            if step.name in plan.locking and (between := plan.gated & saga.ancestors[step.name]):
+                name = min(between)
+                raise DefiniteError(
+                    ErrorCode.SAGA_DEFINITION,
+                    f"saga {saga.name!r}: step {name!r} at {saga.by_name[name].service!r} lies "
+                    f"between the locking steps {min(plan.locking & saga.ancestors[name])!r} and "
+                    f"{step.name!r}, and a lock conflict cannot undo it: change `after` so that it "
+                    "comes before or after all steps at serializable services",
+                )
+
+    def _check_flow(self, flow: Flow) -> None:
+        for service in flow.services:
+            deployed = self.by_service.get(service.name)
+            if deployed is None:
+                problem = "is not in the app: add it to App(services=...)"
+            elif deployed.is_serializable != service.is_serializable or any(
+                deployed.operations().get(name) != operation.prepares
+                for name, operation in service.bound.items()
+            ):
+                problem = "differs from the app's service of that name: pass one object to both"
+            else:
+                continue
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION, f"flow {flow.name!r}: service {service.name!r} {problem}"
             )
 
 

@@ -18,9 +18,18 @@ import msgspec
 from ray.exceptions import RayError
 
 from raytx.orchestrator.core.coordinator import Coordinator
-from raytx.orchestrator.core.effects import Effects, Lookup, ReplyTo, database_away
+from raytx.orchestrator.core.effects import (
+    Effects,
+    LogEvent,
+    Lookup,
+    ReplyTo,
+    database_away,
+    retry_message,
+)
 from raytx.orchestrator.core.fencing import Ownership, UnknownTransactions, ownership_of
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import PARTITIONS, partition_of
+from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
     ClientBatch,
@@ -38,11 +47,12 @@ from raytx.orchestrator.core.messages import (
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendResult,
+    DueRequest,
     Record,
-    StoredTransaction,
     TakeRequest,
     encode,
 )
+from raytx.orchestrator.core.sleepers import POLL_MS, POLL_WITHOUT_FLOWS_MS
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 from raytx.orchestrator.rpc.transport import (
@@ -60,10 +70,15 @@ from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 
 if TYPE_CHECKING:
+    from raytx.orchestrator.runtime.app import App
     from raytx.orchestrator.shard.tracing import ShardSpans
 
 # While submits are refused, the shard asks so often whether the database is back
 DATABASE_POLL_S = 0.2
+# A wound of a transaction that is not in memory is looked up when it is repeated this much later
+WOUND_REPEAT_MS = 100
+# How many steps that wait for a lock the status lists
+LOCK_WAITS_MAX = 1_024
 _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound once, since it is compared for every outcome
@@ -107,6 +122,8 @@ class Shard(Actor):
         )
         self._services: dict[str, BatchingClient[Command, Reply]] = {}
         self._exempt: list[str] = []
+        # The highest log sequence that it has heard of, and the history that it belongs to
+        self._stamp, self._history = 0, ""
         self._clock_base_ms = self._process.wall_ms() - round(self._process.monotonic_s() * 1_000)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
@@ -114,6 +131,7 @@ class Shard(Actor):
         self._reading_pauses = False
         self._log_waits_for = ""
         self._unknown = UnknownTransactions()
+        self._wounded = UnknownTransactions(WOUND_REPEAT_MS)
         self._loader = Loader(self._log, self._loaded)
         self._meter = ShardMeter(self._endpoint.refused)
         # None unless the setting `tracing` asks for spans
@@ -137,6 +155,8 @@ class Shard(Actor):
         except Exception as error:  # noqa: BLE001 - part of the batch may be handled: recover from the log
             self._failed(error)
         outcomes = await self._clients.collect(batch.client, empty=batch.empty)
+        if not batch.knows_waiting:
+            outcomes = [_without_waiting(outcome) for outcome in outcomes]
         session_id, sent = self._clients.session_id(batch.client), self._clients.sent(batch.client)
         return encode(OutcomeBatch(SCHEMA_VERSION, outcomes, self._core.full_ms, session_id, sent))
 
@@ -154,10 +174,19 @@ class Shard(Actor):
         mine = [
             i for i in inquiries if i.epoch <= self._core.epochs.get(partition_of(i.transaction), 0)
         ]
+        if any(inquiry.execution for inquiry in mine):
+            self._apply(self._core.wound(mine, self._now_ms()))
         commands, absent = self._core.inquire(mine)
-        if absent:
-            commands.extend(await self._look_up_inquiries(absent))
-        return encode(CommandBatch(SCHEMA_VERSION, "", "", commands))
+        # Most wounds of absent transactions have only crossed their commit: wait for a repeat
+        absent = [
+            i for i in absent if not i.wound or self._wounded.still_unknown(i, self._now_ms())
+        ]
+        asleep = await self._look_up_inquiries(absent, commands) if absent else []
+        return encode(
+            CommandBatch(
+                SCHEMA_VERSION, "", "", commands, 0, [], self._stamp, self._history, asleep
+            )
+        )
 
     async def learn(self, payload: bytes = b"") -> bytes:
         """Read at the log what is paused, and obey it from now on; returns msgpack of `Pauses`."""
@@ -187,7 +216,11 @@ class Shard(Actor):
         return msgspec.msgpack.encode(self._core.open_count)
 
     async def status(self) -> bytes:
-        """Return role, state, open transactions, metrics, breakers and refusals as msgpack."""
+        """Return role, state, open transactions, metrics, breakers and refusals as msgpack.
+
+        `lock_waits` lists the steps that have waited longest for a lock, as `LockWaitReport`s.
+        """
+        lock_waits = []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
@@ -196,6 +229,7 @@ class Shard(Actor):
                 detail["draining_ms"] = draining_ms
             breakers = {name: report._asdict() for name, report in self._core.breakers.items()}
             overloaded = self._core.overloaded
+            lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
         return self._status(
             "orchestrator",
             epoch=epoch,
@@ -204,6 +238,7 @@ class Shard(Actor):
             breakers=breakers,
             overloaded=overloaded,
             refusals=self._meter.refusals,
+            lock_waits=lock_waits,
         )
 
     async def _recover(self) -> None:
@@ -211,17 +246,7 @@ class Shard(Actor):
         self._process.configure_logging(self._name, self._spec.data_dir, self._settings.log_level)
         app = self._process.load_app(self._spec.app)
         self._spans = self._open_spans()
-        self._core = Coordinator(
-            {(saga.name, saga.version): saga for saga in app.sagas},
-            open_max=self._settings.open_transactions_max,
-            services=app.by_service,
-            external={
-                (one.name, name) for one in app.services for name in one.external_operations()
-            },
-            quarantine_after=self._settings.quarantine_after,
-            flow_control=self._settings.flow_control(),
-            apply_wait_ms=self._settings.apply_wait_ms,
-        )
+        self._core = self._make_core(app)
         for service in app.services:
             port = self._make_port(service_actor(service.name), "exchange")
             self._services[service.name] = BatchingClient(port, ServiceChannel(self, service.name))
@@ -246,7 +271,7 @@ class Shard(Actor):
             )
             self._process.end(SupersededError("another process is this shard"))
         self._core.watermark_ms = taken.watermark_ms
-        self._exempt = taken.exempt
+        self._exempt, self._stamp, self._history = taken.exempt, taken.stamp, taken.history
         self._restarts = taken.restarts
         self._core.pause(taken.pauses, self._now_ms())
         self._appender = Appender(
@@ -263,9 +288,24 @@ class Shard(Actor):
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self._apply(self._core.take_partitions(epochs, taken.open, self._now_ms()))
         self._start_serving()
+        self._spawn(self._poll_sleepers(has_flows=any(isinstance(one, Flow) for one in app.sagas)))
         if is_shared:
             self._spawn(self._confirm())
             self._spawn(self._confirm_regularly(self._confirm))
+
+    def _make_core(self, app: App) -> Coordinator:
+        return Coordinator(
+            {(saga.name, saga.version): saga for saga in app.sagas},
+            open_max=self._settings.open_transactions_max,
+            services=app.by_service,
+            external={
+                (one.name, name) for one in app.services for name in one.external_operations()
+            },
+            serializable=app.serializable,
+            quarantine_after=self._settings.quarantine_after,
+            flow_control=self._settings.flow_control(),
+            apply_wait_ms=self._settings.apply_wait_ms,
+        )
 
     def _open_spans(self) -> ShardSpans | None:
         if self._settings.tracing is None:
@@ -290,7 +330,18 @@ class Shard(Actor):
             self._apply(self._core.act(ReplyTo(batch.client, act.number), act, now_ms))
         for lookup in batch.lookups:
             reply_to = ReplyTo(batch.client, lookup.number)
-            self._apply(self._core.lookup(reply_to, lookup.key, lookup.transaction, now_ms))
+            self._apply(
+                self._core.lookup(
+                    reply_to,
+                    lookup.key,
+                    lookup.transaction,
+                    now_ms,
+                    fingerprint=lookup.fingerprint,
+                    until=lookup.until,
+                )
+            )
+        for signal in batch.signals:
+            self._apply(self._core.signal(ReplyTo(batch.client, signal.number), signal, now_ms))
 
     def _metrics(self) -> dict[str, Any]:
         if self._state != "serving":
@@ -302,32 +353,43 @@ class Shard(Actor):
             self._spans.applied(effects)
         if effects.records:
             self._appender.add(effects.records)
-        for service, commands in effects.commands.items():
-            self._services[service].send(commands, urgent=service in effects.urgent)
+        self._send_commands(effects)
         if effects.outcomes:
             self._send_outcomes(effects.outcomes)
         if effects.lookups:
             self._load(effects.lookups)
-        for service, transaction, step in effects.withdrawn:
-            self._services[service].forget((transaction, step))
+        if effects.due is not None:
+            self._spawn(self._wake(effects.due))
         for notice in effects.log_events:
-            self._meter.notice(notice)
-            extra = {"traceback": notice.traceback} if notice.traceback else {}
-            log_event(
-                notice.event,
-                level=notice.level,
-                transaction=notice.transaction,
-                service=notice.service,
-                step=notice.step,
-                attempt=notice.attempt,
-                code=notice.code,
-                message=notice.message,
-                **extra,
-            )
+            self._notice(notice)
         for partition in effects.fenced:
             self._meter.fenced += 1
             self._check_owner(partition)
         self._set_timer()
+
+    def _send_commands(self, effects: Effects) -> None:
+        # A flow's records may name a service that was removed: its step is parked in the end
+        for service, commands in effects.commands.items():
+            if service in self._services:
+                self._services[service].send(commands, urgent=service in effects.urgent)
+        for service, transaction, step in effects.withdrawn:
+            if service in self._services:
+                self._services[service].forget((transaction, step))
+
+    def _notice(self, notice: LogEvent) -> None:
+        self._meter.notice(notice)
+        extra = {"traceback": notice.traceback} if notice.traceback else {}
+        log_event(
+            notice.event,
+            level=notice.level,
+            transaction=notice.transaction,
+            service=notice.service,
+            step=notice.step,
+            attempt=notice.attempt,
+            code=notice.code,
+            message=notice.message,
+            **extra,
+        )
 
     def _send_outcomes(self, outcomes: Sequence[tuple[ReplyTo, OutcomeMessage]]) -> None:
         by_peer: dict[str, list[OutcomeMessage]] = {}
@@ -354,7 +416,7 @@ class Shard(Actor):
 
     def _appended(self, results: Sequence[tuple[Record, AppendResult]], reply: AppendReply) -> None:
         self._core.watermark_ms = max(self._core.watermark_ms, reply.watermark_ms)
-        self._exempt = reply.exempt
+        self._exempt, self._stamp = reply.exempt, max(self._stamp, reply.stamp)
         if self._spans is not None:
             self._spans.appended(results)
         if reply.pauses > self._core.pauses.version and not self._reading_pauses:
@@ -366,7 +428,7 @@ class Shard(Actor):
         refused = [lookup.subscriber.caller for lookup in self._loader.add(lookups)]
         self._send_outcomes(
             [
-                (reply_to, _retry_later(reply_to.number, "too many requests wait for the log"))
+                (reply_to, retry_message(reply_to.number, "too many requests wait for the log"))
                 for reply_to in refused
             ]
         )
@@ -374,6 +436,8 @@ class Shard(Actor):
     def _loaded(self, found: Sequence[Found]) -> None:
         effects, now_ms = Effects(), self._now_ms()
         for lookup, stored in found:
+            # A transaction that is restored from this copy sends its commits under this stamp
+            self._stamp = max(self._stamp, stored.stamp if stored else 0)
             effects.include(self._core.loaded(lookup, stored, now_ms))
         self._apply(effects)
 
@@ -381,22 +445,41 @@ class Shard(Actor):
         await call_until_answered(self.learn)
         self._reading_pauses = False
 
-    async def _look_up_inquiries(self, inquiries: Sequence[Inquiry]) -> list[Command]:
+    async def _poll_sleepers(self, *, has_flows: bool) -> None:
+        if not has_flows:
+            await asyncio.sleep(POLL_WITHOUT_FLOWS_MS / 1_000)
+        while True:
+            self._apply(self._core.poll_sleepers(self._now_ms()))
+            await asyncio.sleep((POLL_MS if has_flows else POLL_WITHOUT_FLOWS_MS) / 1_000)
+
+    async def _wake(self, request: DueRequest) -> None:
+        due = await call_until_answered(lambda: self._log.due(request))
+        self._apply(self._core.wake(due, self._now_ms()))
+
+    async def _look_up_inquiries(
+        self, inquiries: Sequence[Inquiry], commands: list[Command]
+    ) -> list[str]:
+        """Add the answers that the log's records give; returns the flows that sleep."""
         try:
-            found = await self._log.load([], [inquiry.transaction for inquiry in inquiries])
+            found = await self._log.load([], list(dict.fromkeys(i.transaction for i in inquiries)))
         except IndefiniteError:
             return []
+        # A shard that has been replaced reads decisions that none of its appends has reported
+        self._stamp = max(self._stamp, 0, *(stored.stamp for stored in found))
+        # The core's watermark rises only with appends, and an idle shard makes none
+        retained_ms = self._process.wall_ms() - self._settings.retention_ms
+        watermark_ms = max(self._core.watermark_ms, retained_ms)
         by_id = {stored.begun.transaction: stored for stored in found}
-        return [
-            command
-            for inquiry in inquiries
-            for command in self._answer_inquiry(inquiry, by_id.get(inquiry.transaction))
-        ]
+        for inquiry in inquiries:
+            stored = by_id.get(inquiry.transaction)
+            if (command := self._core.answer_loaded(inquiry, stored, watermark_ms)) is not None:
+                commands.append(command)
+            elif stored is None:
+                self._report_unknown(inquiry)
+        return [identity for identity, stored in by_id.items() if is_asleep(stored)]
 
-    def _answer_inquiry(self, inquiry: Inquiry, stored: StoredTransaction | None) -> list[Command]:
-        if stored is None:
-            if not self._unknown.still_unknown(inquiry, self._now_ms()):
-                return []
+    def _report_unknown(self, inquiry: Inquiry) -> None:
+        if self._unknown.still_unknown(inquiry, self._now_ms()):
             # Begun is durable before any prepare leaves, so this log has lost it or belongs to
             # other services. The row is never taken for one to roll back.
             log_event(
@@ -407,8 +490,6 @@ class Shard(Actor):
                 code=ErrorCode.UNKNOWN,
                 message="a service holds a prepared row of a transaction the log never saw",
             )
-            return []
-        return [self._core.command_for(inquiry, stored.decided.decision)] if stored.decided else []
 
     def _check_owner(self, partition: int) -> None:
         if partition not in self._checking:
@@ -518,6 +599,8 @@ class ServiceChannel(Channel[Command, Reply]):
                 operations,
                 shard._core.watermark_ms,
                 shard._exempt,
+                shard._stamp,
+                shard._history,
             )
         )
 
@@ -535,13 +618,15 @@ class ServiceChannel(Channel[Command, Reply]):
     def settles(result: Reply, operation: Command) -> bool:
         """Return whether a reply ends a command.
 
-        A vote or an acknowledgement ends every attempt, a transient answer only its own. A command
-        that the service is working on stays outstanding: if the service dies, it is sent again with
-        the next connection.
+        A vote or an acknowledgement ends every attempt of its execution, a transient answer only
+        its own. A command that the service is working on stays outstanding: if the service dies, it
+        is sent again with the next connection.
         """
         if result.kind is not operation.kind or result.status is _WORKING:
             return False
-        return result.attempt >= operation.attempt or result.status in _FINAL
+        return result.execution == operation.execution and (
+            result.attempt >= operation.attempt or result.status in _FINAL
+        )
 
     def size(self, operation: Command) -> int:
         return len(operation.request)
@@ -564,19 +649,23 @@ class ServiceChannel(Channel[Command, Reply]):
 def _retry_all_later(batch: ClientBatch, log_waits_for: str) -> list[OutcomeMessage]:
     submits = [r.number for r in batch.submits]
     numbers = [r.number for r in batch.cancels] + [r.number for r in batch.lookups]
+    numbers += [r.number for r in batch.signals]
     numbers += [r.number for r in batch.acts] + ([] if log_waits_for else submits)
     return [
         *(database_away(number, log_waits_for) for number in submits if log_waits_for),
-        *(_retry_later(number, "the shard is recovering") for number in numbers),
+        *(retry_message(number, "the shard is recovering") for number in numbers),
     ]
 
 
-def _retry_later(number: int, why: str) -> OutcomeMessage:
-    return OutcomeMessage(number, "", OutcomeStatus.RETRY, [], ErrorCode.NOT_READY, why)
+def _without_waiting(outcome: OutcomeMessage) -> OutcomeMessage:
+    """For a client of a release without flows, which cannot decode WAITING."""
+    if outcome.status is OutcomeStatus.WAITING:
+        return retry_message(outcome.number, "the flow is waiting")
+    return outcome
 
 
 def _result_bytes(outcome: OutcomeMessage) -> int:
-    length = 0
+    length = len(outcome.value)
     for step in outcome.results:
         length += len(step.result)
     return length

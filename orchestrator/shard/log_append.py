@@ -15,9 +15,12 @@ from raytx.orchestrator.core.records import (
     AppendResult,
     AppendStatus,
     Begun,
+    Decided,
     Ended,
     EpochRecord,
     Record,
+    Signalled,
+    Staged,
 )
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
@@ -26,7 +29,7 @@ from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
 DELAY_S = 0.05
 RETRY_S_MIN = 0.02
 RETRY_S_MAX = 0.5
-# Of the inputs in one append; a longer input travels alone
+# Of the inputs, results and events in one append; a longer record travels alone
 BATCH_BYTES_MAX = 32 * 1024 * 1024
 
 
@@ -166,4 +169,14 @@ def _count_that_fits(queue: list[Record]) -> int:
 
 
 def _length(record: Record) -> int:
-    return len(record.input) if isinstance(record, Begun) else 0
+    if isinstance(record, Begun):
+        return len(record.input)
+    if isinstance(record, Decided):
+        end = record.flow
+        if end is None:
+            return 0
+        requests = sum(len(step.request) for step in end.performs)
+        return len(end.value) + requests + sum(len(answer.result) for answer in end.answers)
+    if isinstance(record, Staged):
+        return sum(len(answer.result) for answer in record.answers)
+    return len(record.body) if isinstance(record, Signalled) else 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raytx.orchestrator.core.circuit_breaker import BreakerState
@@ -80,6 +81,8 @@ class ShardMeter:
         figures.value("open", core.open_count)
         _transactions(figures, core)
         _services(figures, core, services)
+        _locks(figures, core)
+        figures.value("wakes", core.wakes)
         self._events(figures)
         figures.value("append_queue", appender.waiting)
         figures.histogram("append_records", appender.appended)
@@ -139,6 +142,15 @@ def _services(
         for phase, answers in (("prepare", service.prepared), ("finish", service.finished)):
             for step, histogram in answers.items():
                 figures.histogram("step_ms", histogram, service=name, step=step, phase=phase)
+
+
+def _locks(figures: MetricsSnapshot, core: Coordinator) -> None:
+    waiters = Counter(report.service for report in core.lock_waits)
+    for service in sorted(core.executions.serializable):
+        figures.value("lock_waiters", waiters[service], service=service)
+        figures.value("lock_waits", core.executions.waits[service], service=service)
+    for saga, count in core.executions.restarts.items():
+        figures.value("lock_restarts", count, saga=saga)
 
 
 def _outcome(code: str) -> str:

@@ -3,7 +3,8 @@
 They are derived from what goes into the core and comes out of it. The spans of a transaction and
 its steps are written when it ends, by the process that ends it, under ids derived from the
 transaction's. So a shard's death leaves no span without its parent. If it dies between that and the
-durable `Ended`, the successor writes the same spans again, under the same ids.
+durable `Ended`, the successor writes the same spans again, under the same ids. A flow that
+sleeps is forgotten, and its spans continue from its records when it wakes.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ from raytx.orchestrator.core.records import (
     Decided,
     Decision,
     Ended,
+    FlowRecords,
     Parked,
     Record,
     Resolved,
+    Staged,
     State,
     StoredTransaction,
+    Woken,
 )
 from raytx.orchestrator.core.trace_context import TraceParent, parse, span_id_of
 from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
@@ -40,7 +44,7 @@ from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, fa
 EVENTS_MAX = 64
 UNANSWERED = "UNANSWERED"
 _FAILED = frozenset({Status.ERROR.name, Status.VIOLATION.name, Status.FENCED.name, UNANSWERED})
-_RETRIES = frozenset({"retry", "attempt_timeout"})
+_RETRIES = frozenset({"retry", "attempt_timeout", "restarted"})
 P = ParamSpec("P")
 
 
@@ -115,6 +119,18 @@ class _Traced:
             )
         return found
 
+    def add_stages(self, records: FlowRecords) -> None:
+        """Add the steps and waits that a flow has logged."""
+        wakes = {woken.stage: woken for woken in records.wakes}
+        for stage in records.stages:
+            for step in stage.steps:
+                self.step(step.name, step.service, stage.at_ms * 1_000_000)
+            if stage.wait is not None:
+                self.root.happened("slept", stage.at_ms * 1_000_000, event=stage.wait.event)
+            if (woken := wakes.get(stage.number)) is not None:
+                by = "event" if woken.by_event else "timeout"
+                self.root.happened("woken", woken.at_ms * 1_000_000, by=by)
+
 
 def _stops_tracing_on_error(
     method: Callable[Concatenate[ShardSpans, P], None],
@@ -169,14 +185,10 @@ class ShardSpans:
         """Continue the spans of open transactions that an earlier incarnation of the shard had."""
         now_ns = self._clock_ns()
         for stored in transactions:
-            # It is kept only until its ledgers agree; its spans are written
-            ended = stored.state in (State.COMMITTED, State.ABORTED)
-            traced = None if ended else self._follow(stored.begun, recovered=True)
-            if traced is not None:
+            if (traced := self._continue(stored)) is not None:
                 traced.root.attributes["raytx.recoveries"] = stored.recoveries
                 traced.root.happened("recovered", now_ns, recoveries=stored.recoveries)
-                if stored.decided is not None:
-                    self._decided(traced, stored.decided, stored.decided.at_ms * 1_000_000)
+                self._decided_before(traced, stored)
 
     @_stops_tracing_on_error
     def applied(self, effects: Effects) -> None:
@@ -210,15 +222,22 @@ class ShardSpans:
     @_stops_tracing_on_error
     def appended(self, results: Iterable[tuple[Record, AppendResult]]) -> None:
         """Handle the log's replies, before the core does."""
-        if not self.open:
-            return
         for record, result in results:
             traced = self.open.get(record.transaction)
             if traced is None:
+                stored = result.stored if isinstance(record, Woken) else None
+                if stored is not None and (traced := self._continue(stored)) is not None:
+                    self._decided_before(traced, stored)
                 continue
             if result.status is AppendStatus.FENCED or (
                 isinstance(record, Begun) and result.status is not AppendStatus.STORED
             ):
+                del self.open[record.transaction]
+            elif (
+                isinstance(record, Staged) and record.wait and result.status is AppendStatus.STORED
+            ):
+                for step in list(traced.attempts):
+                    self._attempt_ended(traced, step, UNANSWERED, "")
                 del self.open[record.transaction]
             elif isinstance(record, Decided) and result.decided is not None:
                 self._decided(traced, result.decided, self._clock_ns())
@@ -245,6 +264,19 @@ class ShardSpans:
             return None
         traced = self.open[begun.transaction] = _Traced(begun, under, recovered=recovered)
         return traced
+
+    def _continue(self, stored: StoredTransaction) -> _Traced | None:
+        # One that has ended is kept only until its ledgers agree; its spans are written
+        if stored.state in (State.COMMITTED, State.ABORTED):
+            return None
+        traced = self._follow(stored.begun, recovered=stored.flow is None)
+        if traced is not None and stored.flow is not None:
+            traced.add_stages(stored.flow)
+        return traced
+
+    def _decided_before(self, traced: _Traced, stored: StoredTransaction) -> None:
+        if stored.decided is not None:
+            self._decided(traced, stored.decided, stored.decided.at_ms * 1_000_000)
 
     def _sent(self, traced: _Traced, service: str, command: Command, now_ns: int) -> Command:
         step = traced.step(command.step, service, now_ns)
@@ -302,6 +334,9 @@ class ShardSpans:
     def _notice(self, notice: LogEvent, now_ns: int) -> None:
         traced = self.open.get(notice.transaction) if notice.event in _RETRIES else None
         if traced is None:
+            return
+        if notice.event == "restarted":
+            traced.root.happened("restarted", now_ns, step=notice.step)
             return
         silent = notice.event == "attempt_timeout"
         if silent and notice.step not in traced.attempts:

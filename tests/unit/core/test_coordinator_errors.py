@@ -243,7 +243,8 @@ def test_an_inquiry_is_answered_after_the_decision_and_not_before() -> None:
     assert absent == [strange]
     bench.core.drop_partitions([9], NOW_MS)
     # It owns nothing: its word counts nowhere
-    assert bench.core.command_for(strange, Decision.ABORT).epoch == 0
+    command = bench.core.answer_loaded(strange, stored_transaction(9, Decision.ABORT), 0)
+    assert (command.kind, command.epoch) == (Kind.ROLLBACK, 0)
 
 
 def test_the_refusal_of_an_unknown_transaction_names_its_id_or_key() -> None:

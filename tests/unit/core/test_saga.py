@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import msgspec
@@ -36,7 +36,15 @@ def saga(*steps: Step, **more) -> Saga:
         ),
         (lambda: saga(step("a", after=["zz"])), "'a' comes after 'zz'"),
         (lambda: saga(step("a"), step("a")), "two steps are named 'a'"),
-        (lambda: step("a", compensation=None), "'a' has neither a compensation nor after_commit"),
+        (lambda: step("a", after_abort=True), "'a' is after_abort and never undone"),
+        (lambda: step("a", after_commit=True, after_abort=True), "make two steps"),
+        (lambda: step("a", compensation=None, after_abort=True, after=["b"]), "remove its after"),
+        (lambda: saga(step("a", compensation=None, after_abort=True)), "no step that prepares"),
+        (
+            lambda: saga(step("t", compensation=None, after_abort=True), step("a", after=["t"])),
+            "cannot come after 't', which is after_abort",
+        ),
+        (lambda: saga(step("a"), deadline_ms=timedelta(0)), "deadline_ms"),
         (lambda: step("a", after_commit=True), "'a' is after_commit"),
         (lambda: step("A b"), "'A b'"),
         (lambda: saga(step("a", compensation=None, after_commit=True)), "no step that prepares"),

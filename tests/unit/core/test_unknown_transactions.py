@@ -13,6 +13,8 @@ from raytx.orchestrator.core.fencing import ALARM_AFTER_MS, UNKNOWN_MAX, Unknown
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import CommandBatch, Inquiry
 from raytx.orchestrator.core.records import StoredTransaction
+from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.shard import actor as shard_module
 from raytx.orchestrator.shard.actor import Shard
 
@@ -37,6 +39,7 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
     shard._core = Coordinator({}, open_max=1)
     shard._core.take_partitions({7: 1}, [], 1_000)
     shard._unknown = UnknownTransactions()
+    shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
     inquiry = msgspec.msgpack.encode([Inquiry(unknown_id, "pay", 1)])
     for now_ms in (1_000, 1_000, 1_000 + ALARM_AFTER_MS - 1, 1_000 + ALARM_AFTER_MS):
         # So far it may have ended, and been forgotten, while the question was on its way

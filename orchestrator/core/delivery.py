@@ -1,0 +1,156 @@
+"""Sends the messages of steps and sets their timers; a pause or a failing service delays them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raytx.orchestrator.core.effects import CoreCall, LogEvent
+from raytx.orchestrator.core.flow_control import FlowControl, FlowControlPolicy
+from raytx.orchestrator.core.messages import Command, Kind, Reply
+from raytx.orchestrator.core.records import State
+from raytx.orchestrator.core.transaction import NEVER_MS, Phase, StepProgress, Timers, Transaction
+from raytx.orchestrator.errors import ErrorCode
+
+# The id of a timer that concerns no transaction
+NO_TRANSACTION = ""
+# How often a message to a paused service is looked at again
+PAUSED_CHECK_MS = 1_000
+# Bound once: see `two_phase_commit`
+_PREPARE = Kind.PREPARE
+
+
+class Delivery:
+    """Turns a step's progress into commands; it never decides which message a step gets."""
+
+    def __init__(self, call: CoreCall, timers: Timers, policy: FlowControlPolicy) -> None:
+        self.flow_control = FlowControl(policy, call.log)
+        # Services that get no prepare and no perform, since an operator paused them
+        self.paused: frozenset[str] = frozenset()
+        self._call, self._timers = call, timers
+
+    def send_first(
+        self, txn: Transaction, progress: StepProgress, kind: Kind, request: bytes = b""
+    ) -> None:
+        """Send the first commit, rollback or perform of a step."""
+        progress.kind, progress.request = kind, request
+        progress.attempt = progress.answered_attempt = 0
+        progress.outside_calls = progress.earlier_tries = progress.polls = 0
+        if not self.flow_control.open_breakers or not self.blocked_by_breaker(txn, progress):
+            self.send(txn, progress)
+
+    def send(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send the next attempt of the step's message."""
+        kind, step, now_ms = progress.kind, progress.step, self._call.now_ms
+        if self.paused and self.blocked_by_pause(txn, progress, kind):
+            return
+        progress.attempt = attempt = progress.attempt + 1
+        progress.working = False
+        policy = step.prepare_retry if kind is _PREPARE else step.finish_retry
+        progress.due_ms = due_ms = now_ms + self.flow_control.on_send(progress, policy, now_ms)
+        if due_ms < txn.armed_ms:
+            self.arm(txn, due_ms)
+        exclusive = False
+        if progress.execution:
+            # Other transactions may be waiting for its locks
+            self._call.effects.urgent.add(step.service)
+            exclusive = kind is _PREPARE and txn.execution is not None and txn.execution.exclusive
+        self._call.effects.commands[step.service].append(
+            Command(
+                txn.id,
+                step.name,
+                kind,
+                attempt,
+                txn.epoch,
+                step.operation,
+                progress.request,
+                "",
+                progress.resolved,
+                False,
+                progress.execution,
+                exclusive,
+            )
+        )
+
+    def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
+        """Send a message again, unless the breaker or the retry budget postpones it."""
+        if self._postponed(txn, progress):
+            return
+        if unanswered:
+            self.log_step(txn, "attempt_timeout", progress, None)
+        self.send(txn, progress)
+
+    def withdraw(self, txn: Transaction, progress: StepProgress) -> None:
+        """Stop sending a step's message; the shell may keep it for its next connection."""
+        progress.due_ms = progress.timeout_ms = NEVER_MS
+        self.flow_control.stop_waiting(progress)
+        self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
+
+    def retry_at(self, txn: Transaction, progress: StepProgress, after_ms: int) -> None:
+        progress.due_ms = self._call.now_ms + after_ms
+        self.arm(txn, progress.due_ms)
+
+    def arm(self, txn: Transaction, due_ms: int) -> None:
+        """Set a timer for the transaction, unless it has one that is due earlier."""
+        if due_ms < txn.armed_ms:
+            txn.armed_ms = due_ms
+            self._timers.arm(txn.id, due_ms)
+
+    def arm_tick(self, due_ms: int) -> None:
+        """Set a timer that concerns no transaction, so that `Coordinator.tick` is called."""
+        self._timers.arm(NO_TRANSACTION, due_ms)
+
+    def blocked_by_pause(self, txn: Transaction, progress: StepProgress, kind: Kind) -> bool:
+        """Whether to look at the message later, since an operator paused the service.
+
+        Commits and rollbacks are sent all the same: they release what is held.
+        """
+        if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
+            return False
+        progress.error_code, progress.error_message = (
+            ErrorCode.PAUSED,
+            f"{progress.step.service} is paused by an operator",
+        )
+        self.retry_at(txn, progress, PAUSED_CHECK_MS)
+        return True
+
+    def blocked_by_breaker(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Whether to look at the message later, since the service's circuit breaker is open."""
+        wait_ms = self.flow_control.breaker_wait_ms(txn.id, progress, self._call.now_ms)
+        if not wait_ms:
+            return False
+        if txn.state is State.PREPARING and not progress.error_code:
+            progress.error_code, progress.error_message = (
+                ErrorCode.UNAVAILABLE,
+                "its circuit breaker is open",
+            )
+        self.retry_at(txn, progress, wait_ms)
+        return True
+
+    def log(self, txn: Transaction, event: str, level: str, **fields: Any) -> None:
+        self._call.log(LogEvent(event, level, txn.id, **fields))
+
+    def log_step(
+        self, txn: Transaction, event: str, progress: StepProgress, reply: Reply | None
+    ) -> None:
+        code, message = (reply.code, reply.message) if reply else ("", "")
+        self.log(
+            txn,
+            event,
+            "DEBUG",
+            service=progress.step.service,
+            step=progress.step.name,
+            attempt=progress.attempt,
+            code=code,
+            message=message,
+        )
+
+    def _postponed(self, txn: Transaction, progress: StepProgress) -> bool:
+        if self.flow_control.open_breakers and self.blocked_by_breaker(txn, progress):
+            return True
+        now_ms, step = self._call.now_ms, progress.step
+        if not progress.attempt or self.flow_control.may_retry(progress, now_ms):
+            return False
+        policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
+        # Spread, so that postponed messages do not all come back at the same time
+        self.retry_at(txn, progress, policy.postponed_ms(now_ms, f"{txn.id}/{step.name}"))
+        return True

@@ -1,0 +1,250 @@
+"""Locking steps: waits for locks, wounds, and restarts.
+
+An execution is one run of a transaction's locking steps. A service wounds a transaction that holds
+a lock for which an older one waits. A wounded transaction restarts only while it waits for a lock
+itself, and every deadlock contains such a transaction. The shard then rolls back its locking steps
+and runs them again as the next execution. Nothing is logged, and the id stays, so the transaction
+eventually becomes the oldest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.messages import (
+    ALL_EXECUTIONS,
+    Command,
+    Inquiry,
+    Kind,
+    LockWait,
+    first_execution,
+)
+from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.core.saga import Saga, Step
+from raytx.orchestrator.core.transaction import (
+    NEVER_MS,
+    Execution,
+    Phase,
+    StepProgress,
+    Transaction,
+    Waiter,
+)
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
+
+# A flow leaves memory when it sleeps. After each wake, its executions begin this much higher
+EXECUTIONS_PER_WAKE = 1 << 15
+
+
+class LockPlan(NamedTuple):
+    """The locking steps of a saga, and the compensating steps that come after one of them."""
+
+    locking: frozenset[str]
+    gated: frozenset[str]
+
+
+class LockWaitReport(NamedTuple):
+    """A step that waits for a lock, as operators see it.
+
+    `key` is None for the set of all keys. `since_ms` is Unix ms.
+    """
+
+    transaction: str
+    saga: str
+    step: str
+    service: str
+    key: str | None
+    holder: str
+    since_ms: int
+
+
+class Executions:
+    """Maintains `Transaction.execution`.
+
+    Attributes:
+        serializable: the services whose steps are locking steps.
+        waits: how many steps have had to wait for a lock, by service.
+        restarts: by saga.
+    """
+
+    def __init__(self, call: CoreCall, delivery: Delivery, serializable: Collection[str]) -> None:
+        self.serializable = frozenset(serializable)
+        self.waits: Counter[str] = Counter()
+        self.restarts: Counter[str] = Counter()
+        self._call, self._delivery = call, delivery
+        self._plans: dict[Saga, LockPlan] = {}
+
+    def unblocked(self, txn: Transaction) -> Iterator[Step]:
+        """The unsent steps of a saga that its locks do not hold back.
+
+        A compensating step that follows a locking step waits until all of those have voted yes, so
+        that a restart never has to undo it.
+        """
+        saga, execution = txn.saga, execution_of(txn)
+        assert saga is not None
+        if saga not in self._plans:
+            self._plans[saga] = lock_plan(saga, self.serializable)
+        locking, gated = self._plans[saga]
+        has_all_locks = all(txn.steps[name].phase is Phase.YES for name in locking)
+        for step in saga.prepares:
+            progress = txn.steps[step.name]
+            if progress.phase is not Phase.WAITING or progress.due_ms != NEVER_MS:
+                continue
+            if step.name in gated and not has_all_locks:
+                continue
+            if step.name not in locking or not execution.releasing:
+                yield step
+
+    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
+        """A locking step has its locks."""
+        execution_of(txn).waiters.pop(progress.step.name, None)
+        self._limit_hold(txn)
+
+    def on_wait(self, txn: Transaction, progress: StepProgress, lock: LockWait) -> None:
+        """A step waits for a lock. Its service votes by itself as soon as it gets the lock."""
+        waiters, step = execution_of(txn).waiters, progress.step
+        if step.name not in waiters:
+            self.waits[step.service] += 1
+        since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
+        waiters[step.name] = Waiter(lock, since_ms)
+        progress.answered_attempt, progress.error_code = progress.attempt, ""
+        self._delivery.flow_control.on_lock_wait(progress, self._call.now_ms)
+        self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
+        self._give_way_if_due(txn)
+
+    def remind(self, txn: Transaction, progress: StepProgress) -> None:
+        """Repeat a waiter's prepare in case its vote was lost, as the same attempt."""
+        first_sent_ms = progress.first_sent_ms
+        progress.answered_attempt = progress.attempt = progress.attempt - 1
+        self._delivery.send(txn, progress)
+        progress.first_sent_ms = first_sent_ms
+
+    def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
+        """A service has asked about a lock row, perhaps to wound its transaction."""
+        # Once the decision is on its way to the log, the locks must stay
+        if txn.deciding is not None or txn.decided is not None or txn.is_parked:
+            return
+        execution = execution_of(txn)
+        if inquiry.key is not None and (inquiry.wound or execution.held is None):
+            execution.held = inquiry.step, inquiry.key
+        # The row may be left from before a crash
+        self._limit_hold(txn)
+        if inquiry.wound and inquiry.execution == execution.number:
+            execution.is_wounded = True
+            self._give_way_if_due(txn)
+
+    def on_released(self, txn: Transaction, progress: StepProgress) -> bool:
+        """A step of the previous execution is rolled back; returns whether it was the last."""
+        execution, step = execution_of(txn), progress.step
+        if txn.flow is None:
+            txn.steps[step.name] = StepProgress(step)
+        else:
+            # The next execution may ask for other steps
+            del txn.steps[step.name]
+        execution.releasing -= 1
+        return not execution.releasing
+
+    def release_idle(self, txn: Transaction) -> None:
+        """Give up the locks of a parked transaction; inquiries make up for a lost rollback."""
+        if txn.execution is None:
+            return
+        number = txn.execution.number
+        txn.execution = Execution(number + 1)
+        for progress in txn.steps.values():
+            if progress.execution:
+                step, effects = progress.step, self._call.effects
+                effects.urgent.add(step.service)
+                effects.commands[step.service].append(
+                    Command(txn.id, step.name, Kind.ROLLBACK, 0, txn.epoch, "", execution=number)
+                )
+
+    def _limit_hold(self, txn: Transaction) -> None:
+        execution = execution_of(txn)
+        if execution.expires_ms == NEVER_MS:
+            execution.expires_ms = self._call.now_ms + LOCK_MS_MAX
+            self._delivery.arm(txn, execution.expires_ms)
+
+    def _give_way_if_due(self, txn: Transaction) -> None:
+        execution = execution_of(txn)
+        if execution.is_wounded and execution.waiters:
+            self._restart(txn, execution)
+
+    def _restart(self, txn: Transaction, ended: Execution) -> None:
+        """Roll back the locking steps; they run again when all rollbacks are acknowledged."""
+        self.restarts[txn.begun.saga] += 1
+        self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters)))
+        following = txn.execution = Execution(ended.number + 1, exclusive=True)
+        for name, progress in list(txn.steps.items()):
+            if progress.step.service not in self.serializable:
+                continue
+            progress.due_ms = progress.timeout_ms = NEVER_MS
+            if progress.phase is Phase.WAITING:
+                if txn.flow is not None:
+                    del txn.steps[name]
+                continue
+            if progress.phase is Phase.YES and txn.flow is None:
+                txn.votes_missing += 1
+                txn.results.pop(name, None)
+            following.releasing += 1
+            progress.phase = Phase.RELEASING
+            self._delivery.send_first(txn, progress, Kind.ROLLBACK)
+
+
+def execution_of(txn: Transaction) -> Execution:
+    """The current execution. Its number contains the epoch, so recovery starts a later one."""
+    if txn.execution is None:
+        wakes = 0 if txn.flow is None else len(txn.flow.records.wakes)
+        txn.execution = Execution(first_execution(txn.epoch) + wakes * EXECUTIONS_PER_WAKE)
+    return txn.execution
+
+
+def finishing_execution(decided: Decided, kind: Kind) -> int:
+    """A commit applies the decided execution, and a rollback drops all of them."""
+    return decided.execution if kind is Kind.COMMIT else ALL_EXECUTIONS
+
+
+def lock_plan(saga: Saga, serializable: Collection[str]) -> LockPlan:
+    locking = frozenset(step.name for step in saga.prepares if step.service in serializable)
+    gated = (step.name for step in saga.prepares if locking & saga.ancestors[step.name])
+    return LockPlan(locking, frozenset(gated) - locking)
+
+
+def lock_waits(transactions: Iterable[Transaction]) -> list[LockWaitReport]:
+    """The steps that wait for a lock, the longest wait first."""
+    found = [
+        LockWaitReport(
+            txn.id,
+            txn.begun.saga,
+            name,
+            txn.steps[name].step.service,
+            lock.key,
+            lock.holder,
+            since_ms,
+        )
+        for txn in transactions
+        if txn.execution is not None
+        for name, (lock, since_ms) in txn.execution.waiters.items()
+    ]
+    return sorted(found, key=lambda report: report.since_ms)
+
+
+def describe_wait(lock: LockWait) -> str:
+    what = "the set of all keys" if lock.key is None else _key_text(lock.key)
+    return f"{what} is locked by transaction {lock.holder}"
+
+
+def describe_hold(txn: Transaction) -> str:
+    """Say which locks a transaction has held for too long."""
+    services = {p.step.service for p in txn.steps.values() if p.execution and p.phase is Phase.YES}
+    what = f"locks at {', '.join(sorted(services))}" if services else "locks"
+    if (held := execution_of(txn).held) is not None:
+        step, key = held
+        what += f", such as {_key_text(key)} of step {step!r},"
+    return f"transaction {txn.id} held {what} for {LOCK_MS_MAX} ms"
+
+
+def _key_text(key: str) -> str:
+    return f"key {clipped(key, ECHO_CHARS_MAX)!r}"

@@ -1,0 +1,91 @@
+"""Answers to services that hold a prepared step or a lock row and have heard no decision.
+
+A service never gives up a hold or a lock on its own. Where there is no answer, it asks again later.
+"""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.executions import execution_of, finishing_execution
+from raytx.orchestrator.core.ids import began_ms_of
+from raytx.orchestrator.core.messages import Command, Inquiry, Kind
+from raytx.orchestrator.core.records import Decided, StoredTransaction
+from raytx.orchestrator.core.transaction import Stage, Transaction, fate_of
+
+
+def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
+    """The answer about a transaction in the shard's memory.
+
+    A step gets no answer while another one has to be rolled back first. If the transaction waits on
+    `NotYet`, for a lock or for an operator, it gets an empty prepare: the step is not in doubt.
+    """
+    if txn.decided is not None:
+        if not txn.may_finish(inquiry.step):
+            return None
+        progress = txn.steps.get(inquiry.step)
+        resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
+        return settle(inquiry, txn.decided, txn.epoch, resolved=resolved)
+    if _is_orphan(txn, inquiry):
+        return _release(inquiry, txn.epoch)
+    if txn.is_waiting or txn.waits_for_lock or txn.stage is Stage.HELD:
+        return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
+    return None
+
+
+def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
+    """The answer about a transaction that only the log has."""
+    if stored.flow is not None and stored.flow.wake_ms is not None:
+        # A sleeper needs no locks. If it is cancelled, its holds are rolled back when it wakes
+        return _release(inquiry, epoch) if inquiry.execution else None
+    return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
+
+
+def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command | None:
+    """The answer about a transaction that the log does not have.
+
+    Below the watermark, it has ended and was purged, so a late prepare has left this lock row. Any
+    other row may belong to a decision that the log has lost, and is never rolled back.
+    """
+    if inquiry.execution and began_ms_of(inquiry.transaction) < watermark_ms:
+        return _release(inquiry, epoch)
+    return None
+
+
+def is_asleep(stored: StoredTransaction) -> bool:
+    """Whether services may stop asking about a flow's holds, since its wake will finish them."""
+    return stored.decided is None and stored.flow is not None and stored.flow.wake_ms is not None
+
+
+def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = False) -> Command:
+    """The commit or rollback of a step of a decided transaction."""
+    kind = fate_of(decided, inquiry.step, is_locking=inquiry.execution > 0)
+    if kind is Kind.COMMIT and inquiry.execution and not decided.execution:
+        # The flow committed a run without locking steps
+        return _release(inquiry, epoch)
+    execution = inquiry.execution and finishing_execution(decided, kind)
+    return Command(
+        inquiry.transaction,
+        inquiry.step,
+        kind,
+        0,
+        epoch,
+        "",
+        resolved=resolved,
+        execution=execution,
+    )
+
+
+def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
+    """Whether to drop a lock row of an earlier execution.
+
+    Such a row normally stays, so that the new execution reads the same values after a crash. It
+    must go if its transaction waits for a lock, as it may be part of a deadlock, or is parked.
+    """
+    if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
+        return False
+    return txn.waits_for_lock or txn.is_parked
+
+
+def _release(inquiry: Inquiry, epoch: int) -> Command:
+    return Command(
+        inquiry.transaction, inquiry.step, Kind.ROLLBACK, 0, epoch, "", execution=inquiry.execution
+    )
