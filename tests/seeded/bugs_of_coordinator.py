@@ -12,7 +12,7 @@ _PROTOCOL, _CORE = (
 )
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
 
-_DECIDE_COMMIT = "self._decide(txn, decided)"
+_DECIDE_COMMIT = "self.decide(txn, decided)"
 _SECOND_DECISION = Edit(
     f"{_PROTOCOL}.decide_abort",
     "if txn.deciding is not None or txn.decided is not None:",
@@ -41,7 +41,7 @@ BEFORE_THE_DECISION: Final = (
                 f"{_PROTOCOL}._on_yes",
                 _DECIDE_COMMIT,
                 f"{_DECIDE_COMMIT}\n        for each in txn.steps.values():\n"
-                "            if not each.step.after_commit:\n"
+                "            if not each.step.is_performed:\n"
                 "                self._send_finish(txn, each, Kind.COMMIT)",
             ),
         ),
@@ -70,7 +70,8 @@ BEFORE_THE_DECISION: Final = (
             Edit(
                 f"{_PROTOCOL}._on_yes",
                 _DECIDE_COMMIT,
-                f"{_DECIDE_COMMIT}\n        self.perform_ready(txn)",
+                f"{_DECIDE_COMMIT}\n        for each in txn.saga.performs:\n"
+                "            self._perform(txn, txn.steps[each.name])",
             ),
         ),
     ),
@@ -125,10 +126,10 @@ BEFORE_THE_DECISION: Final = (
             Edit(f"{_PROTOCOL}.on_due", "txn.deciding is None and ", ""),
             Edit(
                 f"{_PROTOCOL}._abort_at_deadline",
-                "failing = next(",
+                "pending = [p for",
                 "if txn.deciding is not None:\n"
                 "        self.on_decided(txn, Decided(txn.id, Decision.ABORT, self._call.now_ms))\n"
-                "        return\n    failing = next(",
+                "        return\n    pending = [p for",
             ),
         ),
     ),
@@ -203,7 +204,7 @@ AFTER_THE_DECISION: Final = (
         "a recovery rolls back only what it has sent",
         "steps that an earlier process may have sent are not rolled back",
         "3",
-        (Edit(f"{_PROTOCOL}.finish", " or txn.recovered:", ":"),),
+        (Edit(f"{_PROTOCOL}.finish", " or txn.recovered or", " or"),),
     ),
     Bug(
         "only votes are rolled back",
@@ -221,13 +222,7 @@ AFTER_THE_DECISION: Final = (
         "rollbacks in any order",
         "a saga that asks for the reversed order does not get it",
         "76",
-        (
-            Edit(
-                f"{_PROTOCOL}._rollback_in_order",
-                "if txn.saga.rollback_order is RollbackOrder.REVERSED:",
-                "if txn.saga.rollback_order is RollbackOrder.PARALLEL:",
-            ),
-        ),
+        (Edit(f"{_PROTOCOL}._rollback_in_order", "not txn.rolls_back_in_reverse", "True"),),
         "trip",
     ),
     Bug(
@@ -261,7 +256,7 @@ AFTER_THE_DECISION: Final = (
         "an acknowledgement of an earlier message counts for the current one",
         "38",
         (
-            Edit(f"{_PROTOCOL}.on_reply", "elif reply.kind is not progress.kind:", "elif False:"),
+            Edit(f"{_PROTOCOL}.on_reply", "reply.kind is not progress.kind or ", ""),
             Edit(
                 f"{_PROTOCOL}._on_finish_reply",
                 "if reply.status is not _ACK and",

@@ -55,9 +55,9 @@ LOG: Final = (
         (
             ANY_INPUT,
             Edit(
-                "raytx.orchestrator.core.recovery:Recovery._fitting",
-                "if subscriber.fits(stored.begun.fingerprint) or",
-                "if True or",
+                "raytx.orchestrator.core.recovery:Recovery.fitting",
+                "subscriber.fits(stored.begun.fingerprint) or",
+                "True or",
             ),
         ),
     ),

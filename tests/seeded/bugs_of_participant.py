@@ -116,8 +116,8 @@ LEDGER: Final = (
             ),
             Edit(
                 "raytx.orchestrator.core.two_phase_commit:TwoPhaseCommit.finish",
-                "elif progress.phase is not Phase.WAITING or txn.recovered:",
-                "elif progress.phase not in (Phase.WAITING, Phase.REFUSED) or txn.recovered:",
+                "elif progress.phase is not Phase.WAITING or",
+                "elif progress.phase not in (Phase.WAITING, Phase.REFUSED) or",
             ),
         ),
     ),

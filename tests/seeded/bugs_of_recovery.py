@@ -15,12 +15,10 @@ _SHARD = "raytx.orchestrator.shard.actor:Shard"
 _PRESUMED_ABORT = Edit(
     f"{_CORE}.inquire",
     "absent.append(inquiry)",
-    "commands.append(self.command_for(inquiry, Decision.ABORT))",
+    "commands.append(inquiries._release(inquiry, inquiry.epoch))",
 )
-_SETTLED = (
-    "elif txn.decided is not None and txn.may_finish(inquiry.step):\n"
-    "            commands.append(self.command_for(inquiry, txn.decided.decision))"
-)
+_ANSWER_OPEN = "raytx.orchestrator.core.inquiries:answer_open"
+_IS_ORPHAN = "if _is_orphan(txn, inquiry):"
 
 RECOVERY: Final = (
     Bug(
@@ -76,11 +74,11 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._resume",
-                "elif txn.trust is Trust.QUARANTINED:",
+                "elif txn.trust is Trust.QUARANTINED and",
                 "elif stored.recoveries > 1:\n"
                 "        from raytx.orchestrator.core.records import Decision\n"
                 "        self._protocol.on_decided(txn, Decided(txn.id, Decision.ABORT, 0))\n"
-                "    elif txn.trust is Trust.QUARANTINED:",
+                "    elif txn.trust is Trust.QUARANTINED and",
             ),
         ),
     ),
@@ -91,7 +89,7 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
-                "now_ms + min(max(left_ms, 0), begun.duration_ms)",
+                "now_ms + min(max(left_ms, 0), txn.duration_ms)",
                 "now_ms + begun.duration_ms",
             ),
         ),
@@ -133,14 +131,7 @@ DOUBT: Final = (
         "undecided counts as rolled back",
         "a participant that asks about an undecided transaction gets a rollback",
         "16 51",
-        (
-            Edit(
-                f"{_CORE}.inquire",
-                _SETTLED,
-                "else:\n            commands.append(self.command_for(inquiry, "
-                "txn.decided.decision if txn.decided else Decision.ABORT))",
-            ),
-        ),
+        (Edit(_ANSWER_OPEN, _IS_ORPHAN, "if True:"),),
     ),
     Bug(
         "a participant in doubt learns a decision that is not durable",
@@ -148,10 +139,10 @@ DOUBT: Final = (
         "51 5",
         (
             Edit(
-                f"{_CORE}.inquire",
-                _SETTLED,
-                "elif txn.decided or txn.deciding:\n            commands.append("
-                "self.command_for(inquiry, (txn.decided or txn.deciding).decision))",
+                _ANSWER_OPEN,
+                _IS_ORPHAN,
+                "if txn.deciding:\n        return settle(inquiry, txn.deciding, txn.epoch)\n"
+                f"    {_IS_ORPHAN}",
             ),
         ),
     ),
@@ -161,11 +152,6 @@ DOUBT: Final = (
         "10b 10c 15 16",
         (
             _PRESUMED_ABORT,
-            Edit(
-                f"{_CORE}.command_for",
-                "self._open.epochs.get(partition_of(inquiry.transaction), 0)",
-                "inquiry.epoch",
-            ),
             Edit(f"{_SHARD}.inquire", 'if self._state != "serving":', "if False:"),
             Edit(
                 f"{_SHARD}.inquire",
