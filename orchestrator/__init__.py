@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.retry import RetryPolicy
-from raytx.orchestrator.core.saga import Context, RollbackOrder, Saga, Step
+from raytx.orchestrator.core.saga import AbortReason, Context, RollbackOrder, Saga, Step
 from raytx.orchestrator.core.settings import FaultSettings, Settings
 from raytx.orchestrator.core.tx import Abort, Event, StepFailed, Tx, WaitTimeout
 from raytx.orchestrator.errors import (
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Abort",
+    "AbortReason",
     "App",
     "Client",
     "Context",

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 from raytx.orchestrator import (
     Abort,
+    AbortReason,
     App,
     Context,
     DefiniteError,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Abort",
+    "AbortReason",
     "App",
     "Call",
     "Client",

@@ -108,7 +108,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
 
     def _check_steps(self) -> None:
         for step in self.steps:
-            if not getattr(step, "after_abort", False):
+            if not step.after_abort:
                 raise self._error(
                     f"steps takes only steps with after_abort=True: run {step.name!r} with tx.step "
                     "or tx.after_commit"
