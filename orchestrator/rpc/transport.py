@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import CommandBatch, Inquiry
+from raytx.orchestrator.core.messages import CommandBatch, Inquiry, Position
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendRequest,
@@ -158,6 +158,7 @@ class RemoteOwners:
     def __init__(self, make_port: MakePort) -> None:
         self._make_port = make_port
         self._owner = make_port(LOG_ACTOR, "owner")
+        self._position = make_port(LOG_ACTOR, "position")
         self._register = make_port(LOG_ACTOR, "register_store")
         self._shards: dict[int, ActorPort] = {}
         # By partition, the shard that the log named last
@@ -193,6 +194,10 @@ class RemoteOwners:
         has changed, `ask` finds out when the holder's row becomes overdue.
         """
         return (await self._ask(inquiries, self._known_shard_of))[0]
+
+    async def position(self) -> Position:
+        """Return the log's present position; raises `IndefiniteError` if it does not answer."""
+        return msgspec.msgpack.decode(await self._position.call(b""), type=Position)
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Report to the log which database a service runs on; returns a reason for refusal, or "".

@@ -122,6 +122,11 @@ _SERVICE = (
     Metric("held", Type.GAUGE, "Prepared steps without a decision", ("service",)),
     Metric("in_doubt", Type.GAUGE, "Prepared steps whose decision is overdue", ("service",)),
     Metric("inquiries", Type.COUNTER, "Requests for overdue decisions", ("service",)),
+    Metric("lock_holders", Type.GAUGE, "Transactions that hold locks", ("service",)),
+    Metric("lock_waiters", Type.GAUGE, "Steps waiting for a lock", ("service",)),
+    Metric("locked_keys", Type.GAUGE, "Keys that are locked", ("service",)),
+    Metric("lock_wait_ms", Type.HISTOGRAM, "Time that a step waited for locks", ("service",)),
+    Metric("wounds", Type.COUNTER, "Requests that a younger lock holder give way", ("service",)),
 )
 _STORED = (
     Metric("commit_ms", Type.HISTOGRAM, "Duration of a database commit, including fsync"),

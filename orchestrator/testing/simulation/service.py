@@ -42,7 +42,7 @@ from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-    from raytx.actors.runtime.operation import State
+    from raytx.actors.runtime.state import State
 
 # How long a service waits for the answers to its questions about prepared steps
 INQUIRE_MS_MAX = 2_000
