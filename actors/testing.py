@@ -10,11 +10,15 @@ from typing import TYPE_CHECKING, Any, Self
 import msgspec
 from pydantic import BaseModel, ValidationError
 
+from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batch import RefusedRequest
+from raytx.actors.runtime.locks import LockRow, LockTable
 from raytx.actors.runtime.query import find_query
+from raytx.actors.runtime.serializable import KeysUsed, check_size
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
-from raytx.orchestrator.core.messages import Command, Kind
+from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Kind
 from raytx.orchestrator.core.saga import decode_plain, describe, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
@@ -44,6 +48,11 @@ class ServiceBench:
     ledger's rules for repeated and late messages. To prepare an operation again, or to commit or
     roll back one that is not prepared, is a mistake in the test and raises `KeyError`.
 
+    For a `SerializableService`, `prepare` runs `transact_x`, takes its locks and buffers its
+    writes. If another transaction holds one of the locks, it returns a `NotYet` that names the key
+    and the holder, and you may prepare it again later. `commit` and `rollback` end all operations
+    of the transaction, as in a deployment. A refusal leaves no row.
+
     Args:
         service: the service to test.
 
@@ -58,13 +67,14 @@ class ServiceBench:
         self.state = PlainState()
         self.rows: dict[tuple[str, str], LedgerRow] = {}
         self._encoded_results: dict[tuple[str, str], bytes] = {}
+        self._locks = LockTable()
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:
         """Prepare an operation.
 
         Args:
             transaction: any name for the transaction.
-            operation: name of the operation, without `prepare_`.
+            operation: name of the operation, without `prepare_` or `transact_`.
             request: its request, as a model or plain data.
 
         Returns:
@@ -72,7 +82,8 @@ class ServiceBench:
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field of the request that is wrong;
-                E_SERVICE_DEFINITION where the result cannot be stored.
+                E_SERVICE_DEFINITION where the result cannot be stored; E_TOO_LARGE where a step
+                of a serializable service uses too many keys or bytes.
         """
         return self._run(transaction, operation, request, "PREPARED")
 
@@ -100,7 +111,7 @@ class ServiceBench:
         return result
 
     def query(self, name: str, request: Any) -> Any:
-        """Ask a query, which sees what is prepared and committed.
+        """Ask a query, which sees what is committed, and the holds of prepared operations.
 
         Args:
             name: of the query, without `query_`.
@@ -119,9 +130,10 @@ class ServiceBench:
 
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over state and ledger."""
-        return self.service.audit(
-            self.state, iter([self.rows[key] for key in sorted(self.rows)]), **options
-        )
+        rows = [self.rows[key] for key in sorted(self.rows)]
+        # A locking step enters the ledger when it ends
+        ended = [row for row in rows if not self._locks.rows_of(row.transaction)]
+        return self.service.audit(self.state, iter(ended), **options)
 
     def _check(self, service: Service) -> None:
         refuse_own_tables([service], NOT_IN_MEMORY)
@@ -133,6 +145,8 @@ class ServiceBench:
         payload = encode_plain(request)
         model = _read_request(operation, payload)
         command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
+        if operation.locks:
+            return self._transact(operation, command, model)
         answer = (
             run_on_app_loop(operation.call_external(command, model)) if operation.asks else None
         )
@@ -144,19 +158,58 @@ class ServiceBench:
         if isinstance(result, NotYet):
             return result
         try:
-            encoded = b"" if refused else operation.encode_result(result)[0]
-        except ValueError as error:
+            encoded = b"" if refused else _encode_result(operation, result)
+        except DefiniteError:
             self.state.restore(before)
-            raise DefiniteError(
-                ErrorCode.SERVICE_DEFINITION, f"{name}: its result: {error}"
-            ) from None
+            raise
+        self._add_row(command, state, result, encoded)
+        return result
+
+    def _transact(self, operation: Operation, command: Command, request: BaseModel) -> Any:
+        if command.kind is not Kind.PREPARE:
+            raise KeyError(f"{operation.name} is not performed: use prepare and commit, or done")
+        transaction, locks, committed = command.transaction, self._locks, self.state.layer()
+        own = locks.buffered(transaction, 0) if locks.rows_of(transaction) else {}
+        used = KeysUsed(committed.layered(own, []), operation.name)
+        state = OperationState(used)
+        try:
+            result = operation.start(command, state, request, None)
+            if not isinstance(result, Refused):
+                state.merge()
+            modes = used.modes(command, committed)
+            if blocker := locks.blocker(transaction, modes):
+                key = "the set of keys" if blocker.key is None else repr(blocker.key)
+                return NotYet(f"waits for a lock on {key}, which {blocker.holder} holds")
+            if isinstance(result, Refused):
+                return result
+            row = ledger.prepared(command, _encode_result(operation, result), 1)
+            lock = LockRow(row, 0, locks.next_position(transaction), modes, used.writes)
+            check_size(lock)
+        except RefusedRequest as error:
+            raise DefiniteError(*error.args) from None
+        locks.hold(lock)
+        self._add_row(command, "PREPARED", result, row.result)
+        return result
+
+    def _finish_locking(self, transaction: str, name: str, state: str) -> None:
+        if (was := self.rows[transaction, name].state) not in ("PREPARED", state):
+            raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
+        for lock in self._locks.release(transaction, ALL_EXECUTIONS):
+            if state == "COMMITTED":
+                self.state.apply(lock.writes)
+            key = (transaction, lock.row.step)
+            self.rows[key] = msgspec.structs.replace(self.rows[key], state=state, finished_ms=1)
+        self._locks.settle()
+
+    def _add_row(self, command: Command, state: str, result: Any, encoded: bytes) -> None:
+        transaction, name, refused = command.transaction, command.step, isinstance(result, Refused)
         self._encoded_results[transaction, name] = encoded
         self.rows[transaction, name] = LedgerRow(
             transaction,
             name,
             name,
             "REFUSED" if refused else state,
-            decode_plain(payload),
+            decode_plain(command.request),
             decode_plain(encoded),
             result.code if refused else "",
             result.message if refused else "",
@@ -164,9 +217,11 @@ class ServiceBench:
             prepared_ms=1,
             finished_ms=0,
         )
-        return result
 
     def _finish(self, transaction: str, name: str, state: str) -> Refused | None:
+        if self.service.is_serializable:
+            self._finish_locking(transaction, name, state)
+            return None
         row = self.rows[transaction, name]
         if row.state != "PREPARED":
             raise KeyError(f"{name} of {transaction} is {row.state}, not PREPARED")
@@ -214,6 +269,10 @@ class PlainState(OperationState):
         """Go back to a snapshot."""
         self._writes, self._index = dict(values), None
 
+    def apply(self, writes: dict[str, bytes | None]) -> None:
+        """Write encoded values; None deletes a key."""
+        self._writes.update(writes)
+
     def read_only(self) -> State:
         """Return the state as a query sees it."""
         layer = self.layer()
@@ -224,6 +283,14 @@ class PlainState(OperationState):
         if self._index is None:
             self._index = []
         return self._stored_nothing.layered(self._writes, self._index)
+
+
+def _encode_result(operation: Operation, result: Any) -> bytes:
+    try:
+        return operation.encode_result(result)[0]
+    except ValueError as error:
+        problem = f"{operation.name}: its result: {error}"
+        raise DefiniteError(ErrorCode.SERVICE_DEFINITION, problem) from None
 
 
 def _read_request(operation: Operation, payload: bytes) -> BaseModel:

@@ -34,14 +34,20 @@ from raytx.actors.runtime.query_server import (
     encode_answers,
     refuse_all,
 )
+from raytx.actors.runtime.serializable import SerializableRunner, runner_for
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.views import Stamps, UndoLog, View
 from raytx.orchestrator.core.ids import partition_in, partition_of
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
+    Command,
     CommandBatch,
     Inquiry,
     Kind,
+    Position,
+    QueryBatch,
+    QueryReply,
     Reply,
     ReplyBatch,
     Status,
@@ -72,10 +78,19 @@ REGISTER_RETRY_S_MIN = 0.05
 REGISTER_RETRY_S_MAX = 2.0
 # Rows per call to the shards
 INQUIRIES_MAX = 256
+# Open steps that are tracked from the start. The others are read in pages, with a pause after each,
+# and tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are overdue.
+RECOVERED_MAX = 1_024
+OVERDUE_MAX = 4_096
+SWEEP_PAUSE_S = 0.1
+SWEEP_AGAIN_S = 60.0
+# Waiters that the status lists
+WAITS_SHOWN_MAX = 100
 
 T = TypeVar("T")
 
 
+_ROLLBACK = Kind.ROLLBACK
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 
 
@@ -93,7 +108,10 @@ class OwnerPort(Protocol):
         """
 
     async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
-        """Wound or ask about the holders of contended locks; returns the answers that arrive."""
+        """Make routine inquiries, such as wounds; returns the answers that arrive."""
+
+    async def position(self) -> Position:
+        """Return the log's present position; raises `IndefiniteError` if it does not answer."""
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database at the transaction log.
@@ -146,7 +164,7 @@ class ServiceProcess(Process):
         provider: Provider,
     ) -> BatchRunner:
         """Make what runs the service's batches."""
-        return BatchRunner(spec.name, operations, store, provider)
+        return runner_for(spec.name, operations, store, provider)
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
         """Find out what the last process was running when it ended; None if none has crashed."""
@@ -203,6 +221,14 @@ class ServiceActor(Actor):
         self._writer = process.make_writer(f"store-{spec.name}", self._failed)
         self._store: Store
         self._runner: BatchRunner
+        # Without simulated faults and spans, for snapshots
+        self._operations: Mapping[str, Operation]
+        self._stamps = Stamps(lambda: self._owner.position(), self._monotonic_s)  # noqa: PLW0108 - looked up at the first snapshot
+        # The runner of a serializable service; wounds that are not sent yet; its latest waiters
+        self._locking: SerializableRunner | None = None
+        self._wounds: list[Inquiry] = []
+        self._wounding = False
+        self._waits: list[dict[str, Any]] = []
         self._call_thread = process.make_call_thread(spec.name)
         self._async_calls: AsyncCalls
         # Made for the first query
@@ -243,6 +269,7 @@ class ServiceActor(Actor):
             batch.commands if self._faults is None else self._faults.filter_commands(batch.commands)
         )
         if commands:
+            self._stamps.note(batch)
             if self._spans is not None:
                 self._spans.arrived(commands)
             self._enqueue([Work(command, peer) for command in commands])
@@ -250,7 +277,7 @@ class ServiceActor(Actor):
         return _encode_replies(replies, self._server.session_id(peer))
 
     async def query(self, payload: bytes) -> bytes:
-        """Answer the queries of a client, from what is committed.
+        """Answer the queries of a client, from what is committed, or at the position of a snapshot.
 
         Args:
             payload: msgpack of `QueryBatch`.
@@ -261,15 +288,32 @@ class ServiceActor(Actor):
         Raises:
             DefiniteError: E_INVALID_INPUT: the payload is not a batch of this schema.
         """
-        queries = decode_queries(payload)
+        batch = decode_queries(payload)
         if self._state != "serving" and not await self._serves():
-            return encode_answers(refuse_all(queries, *self._why_not_serving()))
+            return encode_answers(refuse_all(batch.queries, *self._why_not_serving()))
         if self._query_server is None:
             found = self._process.load_queries(self._spec)
             self._query_server = QueryServer(
                 self._spec.name, found, self._store, self._writer, self._runner.quarantine
             )
-        return encode_answers(await self._query_server.answer(queries))
+        if batch.position is None:
+            return encode_answers(await self._query_server.answer(batch.queries))
+        return encode_answers(await self._answer_at(batch.position, batch, self._query_server))
+
+    async def _answer_at(
+        self, position: Position, batch: QueryBatch, server: QueryServer
+    ) -> list[QueryReply]:
+        name = self._spec.name
+        if why := self._runner.why_no_snapshots():
+            message = f"service {name!r} cannot be part of a snapshot: {why}; use a plain query"
+            return refuse_all(batch.queries, ErrorCode.INVALID_INPUT, message)
+        try:
+            undo = await self._stamps.undo_for(position)
+        except IndefiniteError as error:
+            message = f"service {name!r} waits for the transaction log: {error.message}"
+            return refuse_all(batch.queries, ErrorCode.NOT_READY, message)
+        view = partial(View, name, self._operations, self._store, position, undo=undo)
+        return await server.answer(batch.queries, lambda: view(locks=self._runner.locks))
 
     async def describe(self, transaction: str) -> bytes:
         """Read the ledger rows of one transaction: msgpack of a list of `LedgerRow`.
@@ -279,19 +323,40 @@ class ServiceActor(Actor):
         """
         return await asyncio.to_thread(_describe, self._spec, transaction)
 
+    async def lock_waits(self, payload: bytes) -> bytes:
+        """List the lock waits of a transaction, and those for it; as in `status`, as msgpack.
+
+        Args:
+            payload: the transaction's id.
+        """
+        if self._state != "serving" or self._locking is None:
+            return msgspec.msgpack.encode([])
+        waits = partial(self._locking.waits, WAITS_SHOWN_MAX, payload.decode(errors="replace"))
+        return msgspec.msgpack.encode(await self._writer.result(waits))
+
     async def status(self) -> bytes:
-        """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack."""
+        """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
+
+        `lock_waits` lists the oldest steps that wait for a lock, with its key and holder.
+        """
         opened = self._state == "serving"
         return self._status(
             self._spec.name,
             epoch=self._store.tables.epoch if opened else 0,
             restarts=self._store.tables.restarts if opened else 0,
             waiting_for=self._store.tables.waiting_for if opened else "",
+            lock_waits=self._oldest_waits() if opened else [],
         )
 
     def _metrics(self) -> dict[str, Any]:
         store = self._store if self._state == "serving" else None
-        return self._meter.figures(store, self._in_doubt, len(self._pending))
+        return self._meter.figures(store, self._in_doubt, len(self._pending), self._locking)
+
+    def _oldest_waits(self) -> list[dict[str, Any]]:
+        """While a batch changes the lock table, they are those of the last repeat of the wounds."""
+        if self._locking is None or not self._locking.locks.waiting:
+            return []
+        return self._waits if self._running else self._locking.waits(WAITS_SHOWN_MAX)
 
     async def close(self) -> None:
         """Finish the batch that runs, then close the database."""
@@ -313,7 +378,7 @@ class ServiceActor(Actor):
             self._spec.name, self._spec.data_dir, self._settings.log_level
         )
         thread = self._call_thread
-        operations = self._process.load_operations(self._spec)
+        self._operations = operations = self._process.load_operations(self._spec)
         self._store = await self._open_with_retries(self._open_store)
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
@@ -326,7 +391,7 @@ class ServiceActor(Actor):
         policy = self._settings.flow_control().breaker
         provider = Provider(self._spec.name, policy, self._monotonic_s)
         making = partial(self._process.make_runner, self._spec, operations, self._store, provider)
-        self._runner, held = await self._writer.result(lambda: (making(), self._store.open_keys()))
+        held = await self._writer.result(partial(self._open_runner, making))
         self._async_calls = AsyncCalls(
             self._spec.name,
             operations,
@@ -357,6 +422,16 @@ class ServiceActor(Actor):
             self._confirm_regularly(self._confirm) if is_remote else self._register_regularly()
         )
         self._spawn(self._attend_waiting())
+        if len(held) >= RECOVERED_MAX:
+            self._spawn(self._sweep_open_steps(held[-1]))
+
+    def _open_runner(self, make: Callable[[], BatchRunner]) -> list[Key]:
+        """Make the runner, and return the first open steps."""
+        self._runner = runner = make()
+        runner.check_kind()
+        if isinstance(runner, SerializableRunner):
+            self._locking = runner
+        return runner.open_keys(RECOVERED_MAX)
 
     async def _open_quarantine(self) -> None:
         opening = partial(self._process.open_quarantine, self._spec, self._store)
@@ -419,9 +494,15 @@ class ServiceActor(Actor):
         retention = self._retention
         # A turn that may wait for a server must not hold up the event loop
         short = len(works) <= SHORT_MAX and not self._store.tables.is_remote
-        self._writer.run(partial(self._run, works, retention), self._finish_batch, short=short)
+        running = partial(self._run, works, retention, self._stamps.undo, self._stamps.highest)
+        self._writer.run(running, self._finish_batch, short=short)
 
-    def _run(self, works: list[Work], retention: Retention) -> list[Outcome]:
+    def _run(
+        self, works: list[Work], retention: Retention, undo: UndoLog | None, stamp: int
+    ) -> list[Outcome]:
+        self._runner.undo = undo
+        if undo is not None:
+            undo.stamp = stamp
         return run_batch(self._runner, self._store, works, retention, self._process.wall_ms())
 
     def _finish_batch(self, outcomes: list[Outcome]) -> None:
@@ -429,10 +510,41 @@ class ServiceActor(Actor):
         if self._spans is not None:
             self._spans.delivered(outcomes)
         self._deliver(outcomes)
+        if self._locking is not None:
+            self._follow_locks(self._locking, outcomes)
         self._running = False
         self._server.idle()
         if self._pending:
             self._start_batch()
+
+    def _follow_locks(self, runner: SerializableRunner, outcomes: list[Outcome]) -> None:
+        """Send a batch's wounds, and go on tracking the rows that a rollback has left alone."""
+        commands = (outcome.work.command for outcome in outcomes)
+        rolled_back = [(one.transaction, one.step) for one in commands if one.kind is _ROLLBACK]
+        for key in runner.still_open(rolled_back):
+            self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
+        self._wounds += runner.new_wounds()
+        if self._wounds and not self._wounding:
+            self._wounding = True
+            self._spawn(self._send_wounds())
+
+    async def _send_wounds(self) -> None:
+        """Send them one call at a time; while a shard is silent, the repeats reach the others."""
+        while self._wounds:
+            wounds, self._wounds = self._wounds, []
+            await self._ask_holders(wounds)
+        self._wounding = False
+
+    async def _wound_again(self, runner: SerializableRunner) -> None:
+        """Repeat the wounds, and ask about all holders in the way: any shard may be gone."""
+        inquiries, self._waits = await self._writer.result(
+            lambda: (runner.repeated_wounds(), runner.waits(WAITS_SHOWN_MAX))
+        )
+        await self._ask_holders(inquiries)
+
+    async def _ask_holders(self, inquiries: list[Inquiry]) -> None:
+        self._meter.wounds += sum(inquiry.wound for inquiry in inquiries)
+        self._obey(await self._owner.ask_holders(inquiries))
 
     def _reply_to_failed_calls(self, outcomes: list[Outcome]) -> None:
         if self._spans is not None:
@@ -560,8 +672,10 @@ class ServiceActor(Actor):
             await asyncio.sleep(pause_s)
             for peer, reply in (*self._async_calls.reports(), *self._waiting_for_batch()):
                 self._server.put(peer, [reply])
+            if self._locking is not None and self._locking.locks.waiting:
+                self._spawn(self._wound_again(self._locking))
             if inquiry is None or inquiry.done():
-                due = self._in_doubt.due(_in_ms(self._monotonic_s()), INQUIRIES_MAX)
+                due = self._due()
                 inquiry = self._spawn(self._inquire_all(due)) if due else None
 
     def _waiting_for_batch(self) -> list[Report]:
@@ -582,17 +696,22 @@ class ServiceActor(Actor):
                 self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
             if len(under_way) < len(due):
                 await self._inquire([key for key in due if key not in under_way])
-            due = self._in_doubt.due(_in_ms(self._monotonic_s()), INQUIRIES_MAX)
+            due = self._due()
+
+    def _due(self) -> list[Key]:
+        due = self._in_doubt.due(_in_ms(self._monotonic_s()), INQUIRIES_MAX)
+        self._in_doubt.asking(due)
+        return due
 
     async def _inquire(self, keys: list[Key]) -> None:
-        held = await self._writer.result(partial(self._store.still_open, keys))
+        held = await self._writer.result(partial(self._runner.still_open, keys))
         for key in set(keys).difference(held):
             self._in_doubt.remove(key)
         if not held:
             return
         self._meter.inquiries += len(held)
         epochs = self._runner.fence.epochs
-        inquiries = [Inquiry(txn, step, epochs.get(partition_of(txn), 0)) for txn, step in held]
+        inquiries = _inquiries(held, epochs)
         try:
             answers = await self._owner.ask(inquiries)
         except IndefiniteError as error:
@@ -604,8 +723,10 @@ class ServiceActor(Actor):
                 message=error.message,
             )
             answers = []
-        commands = [command for batch in answers for command in batch.commands]
-        waiting = {(one.transaction, one.step) for one in commands if one.kind is Kind.PREPARE}
+        waiting = {
+            (one.transaction, one.step) for batch in answers for one in _of(batch, Kind.PREPARE)
+        }
+        waiting.update(self._let_sleep(held, answers))
         if doubted := self._in_doubt.answered(held, waiting):
             log_event(
                 "in_doubt",
@@ -616,13 +737,61 @@ class ServiceActor(Actor):
                 rows=len(doubted),
                 message="asked for the decision of steps that have been prepared for too long",
             )
-        decided = [
-            Work(command, "")
-            for command in commands
-            if command.kind in (Kind.COMMIT, Kind.ROLLBACK)
-        ]
-        if decided:
-            self._enqueue(decided)
+        self._obey(answers)
+
+    def _let_sleep(self, held: Mapping[Key, int], answers: list[CommandBatch]) -> list[Key]:
+        """Stop tracking the holds of sleeping flows, and return them.
+
+        Their steps are in the log, so a shard finishes them unasked. A lock row's step is not.
+        """
+        asleep = {transaction for batch in answers for transaction in batch.asleep}
+        keys = [key for key in held if key[0] in asleep and self._locking is None]
+        for key in keys:
+            self._in_doubt.remove(key)
+        if keys:
+            self._writer.run(partial(self._runner.forget, keys), lambda _: None, writes=False)
+        return keys
+
+    def _obey(self, answers: list[CommandBatch]) -> None:
+        """Queue the commits and rollbacks that answer inquiries."""
+        for batch in answers:
+            if decided := _of(batch, Kind.COMMIT, Kind.ROLLBACK):
+                self._stamps.note(batch)
+                self._enqueue([Work(command, "") for command in decided])
+
+    async def _sweep_open_steps(self, after: Key) -> None:
+        """Ask about the open steps that were too many to track from the start."""
+        newest = await self._writer.result(self._store.tables.newest_transaction)
+        await asyncio.sleep(self._settings.in_doubt_after_ms / 1_000)
+        start: Key | None = after
+        while (start := await self._sweep_from(start, newest)) is not None:  # noqa: ASYNC110 - no event reports that shards answer again
+            await asyncio.sleep(SWEEP_AGAIN_S)
+
+    async def _sweep_from(self, after: Key | None, newest: str) -> Key | None:
+        """Make one pass; returns where the next must begin, if some steps were left untracked."""
+        again = None
+        while after is not None:
+            page = await self._writer.result(partial(self._store.open_keys, after, INQUIRIES_MAX))
+            if not await self._sweep_page([key for key in page if key not in self._in_doubt]):
+                again = again or after
+            after = page[-1] if len(page) == INQUIRIES_MAX and page[-1][0] <= newest else None
+            await asyncio.sleep(SWEEP_PAUSE_S)
+        return again
+
+    async def _sweep_page(self, keys: list[Key]) -> bool:
+        """Ask about steps, and track those that are not asleep; False if there is no room."""
+        self._meter.inquiries += len(keys)
+        held = dict.fromkeys(keys, 0)
+        answers = await self._owner.ask_holders(_inquiries(held, self._runner.fence.epochs))
+        self._obey(answers)
+        for key in self._let_sleep(held, answers):
+            del held[key]
+        if held and self._in_doubt.overdue >= OVERDUE_MAX:
+            return False
+        left = [key for key in held if key not in self._in_doubt]
+        self._in_doubt.add_recovered(left, _in_ms(self._monotonic_s()))
+        self._active.set()
+        return True
 
     def _progress(self) -> tuple[int, int] | None:
         """For the watchdog: the writer's job, and how many messages of the batch are done."""
@@ -664,6 +833,17 @@ def load_service(spec: ParticipantSpec) -> Participant:
     if found is None:
         raise DefiniteError(ErrorCode.CONFIG, f"app {spec.app!r} has no service {spec.name!r}")
     return found
+
+
+def _inquiries(held: Mapping[Key, int], epochs: Mapping[int, int]) -> list[Inquiry]:
+    return [
+        Inquiry(transaction, step, epochs.get(partition_of(transaction), 0), execution)
+        for (transaction, step), execution in held.items()
+    ]
+
+
+def _of(batch: CommandBatch, *kinds: Kind) -> list[Command]:
+    return [command for command in batch.commands if command.kind in kinds]
 
 
 def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:

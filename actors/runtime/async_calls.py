@@ -441,6 +441,7 @@ def call_failed(command: Command, code: str, message: str, retry_after_ms: int =
         message,
         calls=1,
         retry_after_ms=retry_after_ms,
+        execution=command.execution,
     )
 
 
@@ -453,6 +454,7 @@ def working(command: Command, calls: int = 0) -> Reply:
         command.attempt,
         Status.WORKING,
         calls=calls,
+        execution=command.execution,
     )
 
 

@@ -6,8 +6,8 @@ no Ray, no clock and no waiting here.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from raytx.actors.runtime.ledger import (
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
+from raytx.actors.runtime.views import Before, UndoLog
 from raytx.orchestrator.core.ids import partitions_in
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.saga import describe
@@ -45,8 +46,9 @@ from raytx.orchestrator.user_code import (
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
+    from raytx.actors.runtime.locks import LockRow, LockTable
     from raytx.actors.runtime.provider import Provider
     from raytx.actors.runtime.store import Retention, Store
 
@@ -112,10 +114,12 @@ def run_batch(
 class BatchRunner:
     """Runs the batches of one service; used from one thread.
 
-    The actor sets `quarantine` if the service has crashed before.
+    The actor sets `quarantine` if the service has crashed before, and `undo` while there are
+    snapshots. Only a serializable service has `locks`.
     """
 
     batch_max = BATCH_MAX
+    locks: LockTable | None = None
 
     def __init__(
         self,
@@ -128,6 +132,7 @@ class BatchRunner:
         self._service, self._operations, self._store = service, operations, store
         self._provider = provider
         self.quarantine: Quarantine | None = None
+        self.undo: UndoLog | None = None
         self._state_of: Callable[[BatchState], OperationState] = OperationState
         self._outcomes: list[Outcome] = []
         # Row, request (None where a handler may have changed it) and result of prepared steps
@@ -155,13 +160,15 @@ class BatchRunner:
         self._store.begin()
         try:
             retained = self._store.retain(retention)
-            outcomes, batch = self._run(works, now_ms, _RUNS if admitting else _RUNS_DISK_FULL)
+            outcomes, batch = self._run(works, now_ms, self._runs if admitting else _RUNS_DISK_FULL)
             epochs = self.fence.take_raised()
+            if self.undo is not None:
+                self.undo.add(batch.before(self._store), now_ms)
             self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)
         except BaseException:
             self._store.rollback()
             raise
-        if retained or batch.changed or epochs:
+        if retained or batch.changed or epochs or batch.locks:
             self._store.commit(batch.changed, batch.state.writes)
         else:
             self._store.rollback()
@@ -171,25 +178,62 @@ class BatchRunner:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
         return outcomes
 
+    def open_keys(self, limit: int) -> list[Key]:
+        """The oldest steps that wait for a decision; the store has the others."""
+        return self._store.open_keys(limit=limit)
+
+    def forget(self, keys: Iterable[Key]) -> None:
+        """Drop steps from the caches, because their decision is far off."""
+        for key in keys:
+            self._prepared.forget(key)
+            self._store.forget(key)
+
+    def why_no_snapshots(self) -> str:
+        """Why no view of this service can be built; "" if one can."""
+        calling = [name for name, one in self._operations.items() if one.calls_outside]
+        if not calling:
+            return ""
+        return (
+            f"its operation {calling[0]!r} makes external calls, and a snapshot could not undo "
+            "their effects"
+        )
+
+    def still_open(self, keys: Iterable[Key]) -> dict[Key, int]:
+        """Those of the steps that wait for a decision, each with its execution."""
+        return dict.fromkeys(self._store.still_open(keys), 0)
+
+    def check_kind(self) -> None:
+        """Raise E_SERVICE_DEFINITION if the other kind of service has left open steps."""
+        held = [(lock.row.transaction, lock.row.step) for lock in self._store.lock_rows()]
+        self._refuse_other_kind(held, "SerializableService", "Service")
+
+    def _refuse_other_kind(self, held: list[Key], was: str, now: str) -> None:
+        if held:
+            raise DefiniteError(
+                ErrorCode.SERVICE_DEFINITION,
+                f"service {self._service!r} is now a {now}, but step {held[0][1]!r} of transaction "
+                f"{held[0][0]} is still open from when it was a {was}: deploy it as a {was} "
+                "again, pause it, let its open steps end, and then change its kind",
+            )
+
     def reload_epochs(self) -> None:
         """Go back to the stored epochs after a batch that failed; it raises them again."""
         self.fence = Fence(self._store.epochs())
 
-    def _run(
-        self, works: Iterable[Work], now_ms: int, runs: Mapping[Action, _Run]
-    ) -> tuple[list[Outcome], _Batch]:
+    def _run(self, works: Iterable[Work], now_ms: int, runs: Runs) -> tuple[list[Outcome], Batch]:
         admitted, outcomes = self._admit(works)
         self._outcomes = outcomes
-        batch = _Batch(
+        batch = Batch(
             self._store, {(w.command.transaction, w.command.step) for w in admitted}, now_ms
         )
         self._store.expect(_requests(admitted, batch.loaded))
-        outcomes.extend(
-            Outcome(work, self._handle(work, batch, runs)) for work in finish_first(admitted)
-        )
+        self._handle_all(finish_first(admitted), batch, runs)
         if batch.waiting:
             outcomes[:] = [_with_call(outcome, batch.waiting) for outcome in outcomes]
         return outcomes, batch
+
+    def _handle_all(self, works: list[Work], batch: Batch, runs: Runs) -> None:
+        self._outcomes.extend(Outcome(work, self._handle(work, batch, runs)) for work in works)
 
     def _admit(self, works: Iterable[Work]) -> tuple[list[Work], list[Outcome]]:
         """Answer the messages of outdated senders, and return the others.
@@ -218,13 +262,10 @@ class BatchRunner:
             if self.fence.admits(partition, work.command.epoch):
                 admitted.append(work)
             else:
-                message = "the sender no longer owns the transaction's partition"
-                outcomes.append(
-                    Outcome(work, _reply(work, Status.FENCED, ErrorCode.FENCED, message))
-                )
+                outcomes.append(Outcome(work, ledger.fenced(work.command)))
         return admitted, outcomes
 
-    def _handle(self, work: Work, batch: _Batch, runs: Mapping[Action, _Run]) -> Reply | None:
+    def _handle(self, work: Work, batch: Batch, runs: Runs) -> Reply | None:
         command = work.command
         key = (command.transaction, command.step)
         row = batch.changed.get(key) or batch.loaded.get(key)
@@ -239,20 +280,16 @@ class BatchRunner:
             return batch.new_context().run(run, self, work, row, batch)
         except _NoOperationError as error:
             return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
-        except (StoreError, SupersededError):
-            raise
         except RefusedRequest as error:
             # Its result cannot be stored, and a retry would have the same
             return self._refuse(command, batch, *error.args)
-        except RaytxError as error:
-            # Raised by a handler on purpose, so a traceback would say nothing more
-            if error.code == ErrorCode.STORE_REFUSED:
-                raise
-            return _reply(work, Status.ERROR, error.code, clipped(redact(error.message)))
         except BaseException as error:
             # One operation that fails must not stop the others of its batch
-            if not is_app_error(error):
+            if is_fatal(error):
                 raise
+            if isinstance(error, RaytxError):
+                # Raised by a handler on purpose, so a traceback would say nothing more
+                return _reply(work, Status.ERROR, error.code, clipped(redact(error.message)))
             return self._failed(work, error)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
@@ -261,7 +298,7 @@ class BatchRunner:
             return row.state is RowState.PREPARED and not self._operation_of(row).is_async
         return action is not Action.TOMBSTONE
 
-    def _prepare(self, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
+    def _prepare(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
         command = work.command
         try:
             operation, request = self._read(command, accepted=row is not None)
@@ -284,7 +321,7 @@ class BatchRunner:
                 command, ledger.refused(command, result.code, result.message, batch.now_ms)
             )
         try:
-            encoded, decoded = _encode_result(operation, result)
+            encoded, decoded = encode_result(operation, result)
         except RefusedRequest:
             # The result cannot be stored, so what was done outside is undone at once
             if operation.calls_outside:
@@ -299,14 +336,14 @@ class BatchRunner:
         )
         return batch.vote(command, row)
 
-    def _prepare_again(self, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
+    def _prepare_again(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
         """Prepare a step for which an external call may have been made."""
         assert row is not None
         self._calling_operation_of(row)
         return self._prepare(work, row, batch)
 
     def _call_first(
-        self, work: Work, operation: Operation, row: Row | None, batch: _Batch
+        self, work: Work, operation: Operation, row: Row | None, batch: Batch
     ) -> Reply | None:
         """Store that a prepare calls outside, or refuse it while the provider does not answer."""
         command = work.command
@@ -319,7 +356,7 @@ class BatchRunner:
             batch.wait(replace(work, is_only=True))
         return None
 
-    def _perform(self, work: Work, _row: Row | None, batch: _Batch) -> Reply | None:
+    def _perform(self, work: Work, _row: Row | None, batch: Batch) -> Reply | None:
         command = work.command
         try:
             operation, request = self._read(command, accepted=work.answer is not UNASKED)
@@ -333,11 +370,11 @@ class BatchRunner:
             return _not_yet(command, result)
         if isinstance(result, Refused):
             return ledger.answer(command, Status.NO, result.code, result.message)
-        row = ledger.performed(command, _encode_result(operation, result)[0], batch.now_ms)
+        row = ledger.performed(command, encode_result(operation, result)[0], batch.now_ms)
         state.merge()
         return batch.acknowledge(command, row)
 
-    def _finish(self, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
+    def _finish(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
         assert row is not None
         assert row.state is RowState.PREPARED, row.state
         operation = self._operation_of(row)
@@ -348,7 +385,7 @@ class BatchRunner:
         state.merge()
         return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
 
-    def _finish_outside(self, work: Work, row: Row, batch: _Batch) -> Reply | None:
+    def _finish_outside(self, work: Work, row: Row, batch: Batch) -> Reply | None:
         """Commit or roll back by a call of an `async def` handler; the row follows the call.
 
         What an operator has resolved was done by hand, so the handler must not do it again.
@@ -364,7 +401,7 @@ class BatchRunner:
                 return ledger.answer(command, Status.NO, work.answer.code, work.answer.message)
         return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
 
-    def _rollback_asked(self, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
+    def _rollback_asked(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
         """Roll back a prepare for which `ask_x` may have done something outside.
 
         `ask_x` is called again to know what was done; prepare and rollback follow, which undo it.
@@ -392,7 +429,7 @@ class BatchRunner:
                 command, ledger.refused(call, result.code, result.message, batch.now_ms)
             )
         try:
-            encoded, decoded = _encode_result(operation, result)
+            encoded, decoded = encode_result(operation, result)
         except RefusedRequest:
             # The row is rolled back at once, so nobody reads its result
             encoded, decoded = b"", None
@@ -433,10 +470,10 @@ class BatchRunner:
             result or operation.read_result(row.result)
         )
 
-    def _leave_tombstone(self, work: Work, _row: Row | None, batch: _Batch) -> Reply:
+    def _leave_tombstone(self, work: Work, _row: Row | None, batch: Batch) -> Reply:
         return batch.acknowledge(work.command, ledger.tombstone(work.command, batch.now_ms))
 
-    def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: _Batch) -> Reply:
+    def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: Batch) -> Reply:
         """Refuse new work without a row, which would need room too; nothing is held for it."""
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
         return _reply(
@@ -458,7 +495,7 @@ class BatchRunner:
             raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
         return operation, read_request(operation, command, accepted=accepted)
 
-    def _refuse(self, command: Command, batch: _Batch, code: str, message: str) -> Reply:
+    def _refuse(self, command: Command, batch: Batch, code: str, message: str) -> Reply:
         if command.kind is Kind.PREPARE:
             return batch.vote(command, ledger.refused(command, code, message, batch.now_ms))
         return ledger.answer(command, Status.NO, code, message)
@@ -480,6 +517,17 @@ class BatchRunner:
         )
         return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
 
+    # What runs for each action; the ledger alone answers the others
+    _runs: ClassVar[Runs] = {
+        Action.RUN_PREPARE: _prepare,
+        Action.ASK_AGAIN: _prepare_again,
+        Action.UNDO_ASKED: _rollback_asked,
+        Action.RUN_PERFORM: _perform,
+        Action.RUN_COMMIT: _finish,
+        Action.RUN_ROLLBACK: _finish,
+        Action.TOMBSTONE: _leave_tombstone,
+    }
+
 
 class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
     """A request that can never be prepared or performed; has (code, message)."""
@@ -487,6 +535,13 @@ class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
 
 class _NoOperationError(Exception):
     """The service lacks the operation; the message comes again, perhaps after a deployment."""
+
+
+def is_fatal(error: BaseException) -> bool:
+    """Whether an error that came out of a handler concerns the whole batch."""
+    if isinstance(error, RaytxError):
+        return error.code == ErrorCode.STORE_REFUSED
+    return isinstance(error, StoreError | SupersededError) or not is_app_error(error)
 
 
 def read_request(operation: Operation, command: Command, *, accepted: bool) -> BaseModel:
@@ -514,22 +569,30 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
     return await operation.call_external(command, request, returned)
 
 
-class _Batch:
+class Batch:
     """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
 
-    `waiting` has, for each step, the message that waits for an external call.
+    `waiting` has, for each step, the message that waits for an external call. `locks` has the
+    steps whose lock rows have changed, with their rows before the batch.
     """
 
-    __slots__ = ("changed", "loaded", "new_context", "now_ms", "state", "waiting")
+    __slots__ = ("changed", "loaded", "locks", "new_context", "now_ms", "state", "waiting")
 
     def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}
         self.waiting: dict[Key, Work] = {}
+        self.locks: Mapping[Key, LockRow | None] = {}
         self.state = BatchState(
             store.value, store.sorted_keys, store.tables.key_length_max, store.scan
         )
         self.now_ms, self.new_context = now_ms, context_maker()
+
+    def before(self, store: Store) -> Before:
+        """What this batch is about to overwrite."""
+        rows = {key: self.loaded.get(key) for key in self.changed}
+        holds = {key: row if row and row.is_open else None for key, row in rows.items()}
+        return Before(store.values(self.state.writes), holds, dict(self.locks))
 
     def put(self, row: Row) -> None:
         self.changed[row.transaction, row.step] = row
@@ -546,20 +609,12 @@ class _Batch:
         return ledger.ack(command, row)
 
 
-_Run = Callable[[BatchRunner, Work, "Row | None", _Batch], "Reply | None"]
-# What runs for each action; the ledger alone answers the others
-_RUNS: Final[Mapping[Action, _Run]] = {
-    Action.RUN_PREPARE: BatchRunner._prepare,  # noqa: SLF001 - the table of this class's own methods
-    Action.ASK_AGAIN: BatchRunner._prepare_again,  # noqa: SLF001
-    Action.UNDO_ASKED: BatchRunner._rollback_asked,  # noqa: SLF001
-    Action.RUN_PERFORM: BatchRunner._perform,  # noqa: SLF001
-    Action.RUN_COMMIT: BatchRunner._finish,  # noqa: SLF001
-    Action.RUN_ROLLBACK: BatchRunner._finish,  # noqa: SLF001
-    Action.TOMBSTONE: BatchRunner._leave_tombstone,  # noqa: SLF001
-}
+# The first argument is the runner
+_Run = Callable[[Any, Work, "Row | None", Batch], "Reply | None"]
+Runs = Mapping[Action, _Run]
 # While the disk is full
-_RUNS_DISK_FULL: Final[Mapping[Action, _Run]] = {
-    **_RUNS,
+_RUNS_DISK_FULL: Final[Runs] = {
+    **BatchRunner._runs,  # noqa: SLF001 - the table of this class's own methods
     Action.RUN_PREPARE: BatchRunner._refuse_disk_full,  # noqa: SLF001
     Action.ASK_AGAIN: BatchRunner._refuse_disk_full,  # noqa: SLF001
     Action.RUN_PERFORM: BatchRunner._refuse_disk_full,  # noqa: SLF001
@@ -572,7 +627,7 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
     It changes no row: an ASKED one stays, so that the rollback undoes what was done outside.
     """
 
-    def guarded(runner: BatchRunner, work: Work, row: Row | None, batch: _Batch) -> Reply | None:
+    def guarded(runner: BatchRunner, work: Work, row: Row | None, batch: Batch) -> Reply | None:
         mark = mark_of(work.command)
         if why := quarantine.refusal(mark, retried=work.command.retried):
             return _reply(work, Status.NO, ErrorCode.QUARANTINED, why)
@@ -596,7 +651,7 @@ def _with_call(outcome: Outcome, waiting: Mapping[Key, Work]) -> Outcome:
     return Outcome(replace(found, command=command, peer=peer), None)
 
 
-def _vote_outside(work: Work, operation: Operation, batch: _Batch) -> Reply:
+def _vote_outside(work: Work, operation: Operation, batch: Batch) -> Reply:
     """Vote with what an `async def prepare_x` has returned.
 
     A no leaves the row ASKED if something may have been done outside, so that the rollback undoes
@@ -612,13 +667,13 @@ def _vote_outside(work: Work, operation: Operation, batch: _Batch) -> Reply:
             command, ledger.refused(command, result.code, result.message, batch.now_ms)
         )
     try:
-        encoded, _ = _encode_result(operation, result)
+        encoded, _ = encode_result(operation, result)
     except RefusedRequest as error:
         return ledger.answer(command, Status.NO, *error.args)
     return batch.vote(command, ledger.prepared(command, encoded, batch.now_ms))
 
 
-def _encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
+def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
     """Encode a result; returns the bytes and, for a prepare, what a commit reads from them."""
     try:
         encoded, decoded = operation.encode_result(result)

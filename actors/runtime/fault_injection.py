@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from pydantic import BaseModel
 
-    from raytx.actors.runtime.operation import State
+    from raytx.actors.runtime.state import State
     from raytx.orchestrator.core.settings import FaultSettings
 
 SIMULATED_DECLINE = "SIMULATED_DECLINE"

@@ -36,11 +36,23 @@ class InDoubtTracker:
     def __len__(self) -> int:
         return len(self._waiting) + len(self._asked)
 
+    def __contains__(self, key: Key) -> bool:
+        return key in self._waiting or key in self._asked
+
+    @property
+    def overdue(self) -> int:
+        """How many steps were asked about, or found when the database was opened."""
+        return len(self._asked)
+
     @property
     def in_doubt(self) -> int:
         """How many steps were asked about and have neither a decision nor a reason to wait."""
         asked = self._asked.items()
         return sum(1 for key, (times, _) in asked if times and key not in self._explained)
+
+    def asking(self, keys: Iterable[Key]) -> None:
+        """Note inquiries; a step's first one may well be answered with a reason to wait."""
+        self._explained.update(key for key in keys if self._asked[key][0] == 1)
 
     def answered(self, keys: Iterable[Key], waiting: Collection[Key]) -> list[Key]:
         """Note which of the steps that were asked about wait for a reason; returns the others."""

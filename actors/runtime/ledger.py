@@ -203,6 +203,9 @@ def vote(command: Command, row: Row) -> Reply:
         row.code,
         row.message,
         result,
+        0,
+        0,
+        command.execution,
     )
 
 
@@ -212,14 +215,36 @@ def ack(command: Command, row: Row | None) -> Reply:
     if result.startswith(BEGINS_EXACT):
         result = plain_result(result)
     return Reply(
-        command.transaction, command.step, command.kind, command.attempt, _ACK, "", "", result
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        _ACK,
+        "",
+        "",
+        result,
+        0,
+        0,
+        command.execution,
     )
 
 
 def answer(command: Command, status: Status, code: str = "", message: str = "") -> Reply:
     return Reply(
-        command.transaction, command.step, command.kind, command.attempt, status, str(code), message
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        status,
+        str(code),
+        message,
+        execution=command.execution,
     )
+
+
+def fenced(command: Command) -> Reply:
+    message = "the sender no longer owns the transaction's partition"
+    return answer(command, Status.FENCED, ErrorCode.FENCED, message)
 
 
 def asked(command: Command, now_ms: int) -> Row:

@@ -17,9 +17,10 @@ from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, call_outside
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.query import Query, bind_queries
+from raytx.actors.runtime.serializable import runner_for
 from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.store_reader import ledger_row
+from raytx.actors.runtime.store_reader import ledger_row, locked_step
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
@@ -34,6 +35,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import (
     HandlerCall,
     LedgerRow,
+    LockedStep,
     Mail,
     ServiceAudit,
     StepState,
@@ -190,7 +192,7 @@ def runner_of(
 ) -> BatchRunner:
     """Make the batch runner that the service's actor uses."""
     if not service.has_own_tables:
-        return BatchRunner(service.name, operations, store, provider)
+        return runner_for(service.name, operations, store, provider)
     from raytx.actors.runtime.sql_actor import SqlBatchRunner  # noqa: PLC0415
 
     return SqlBatchRunner(service, operations, store, provider)
@@ -225,6 +227,12 @@ class JournalReader:
     def states(self) -> Iterator[StepState]:
         for transaction, step, operation, state, *_ in self._contents.rows():
             yield StepState(transaction, step, operation, _STATE_NAMES[state])
+
+    def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
+        for columns in self._contents.lock_rows(None if transaction is None else [transaction]):
+            step = locked_step(columns)
+            assert step is not None, f"the checksum of lock row {columns[:2]} does not fit"
+            yield step
 
     def audit(self) -> ServiceAudit:
         values = {key: value for key, value, _ in sorted(self._contents.state.values())}
@@ -272,7 +280,7 @@ class _WatchedOperation(Operation):
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
         call = HandlerCall(
-            "prepare" if self.prepares else "perform",
+            "transact" if self.locks else "prepare" if self.prepares else "perform",
             self.name,
             command.transaction,
             command.step,

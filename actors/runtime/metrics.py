@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raytx.actors.runtime.in_doubt import InDoubtTracker
+    from raytx.actors.runtime.serializable import SerializableRunner
     from raytx.actors.runtime.store import Store
 
 _KINDS, _STATUSES = list(Kind), list(Status)
@@ -29,7 +30,7 @@ class ServiceMeter:
         self.since_ms = time.time_ns() // 1_000_000
         self.answers = [[0] * len(_STATUSES) for _ in _KINDS]
         self.messages, self.took_ms = Histogram(), Histogram()
-        self.inquiries = 0
+        self.inquiries = self.wounds = 0
         self.began_s = 0.0
         self._service, self._refused = service, refused
 
@@ -38,7 +39,11 @@ class ServiceMeter:
         self.took_ms.observe((now_s - self.began_s) * 1_000)
 
     def figures(
-        self, store: Store | None, in_doubt: InDoubtTracker, pending: int
+        self,
+        store: Store | None,
+        in_doubt: InDoubtTracker,
+        pending: int,
+        locking: SerializableRunner | None = None,
     ) -> dict[str, Any]:
         """All metrics of a service; without a store, only that it does not serve."""
         figures, service = MetricsSnapshot(self.since_ms), self._service
@@ -56,6 +61,12 @@ class ServiceMeter:
         figures.histogram("batch_ms", self.took_ms, service=service)
         figures.histogram("commit_ms", store.tables.commit_ms)
         figures.value("database_bytes", store.tables.size_bytes)
+        if locking is not None:
+            figures.value("lock_holders", locking.locks.holding, service=service)
+            figures.value("lock_waiters", locking.locks.waiting, service=service)
+            figures.value("locked_keys", locking.locks.locked_keys, service=service)
+            figures.value("wounds", self.wounds, service=service)
+            figures.histogram("lock_wait_ms", locking.wait_ms, service=service)
         for kind, counts in zip(_KINDS, self.answers, strict=True):
             for status, count in zip(_STATUSES, counts, strict=True):
                 if count:

@@ -15,7 +15,7 @@ import msgspec
 
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, find_query
-from raytx.actors.runtime.state import QueryState
+from raytx.actors.runtime.state import QueryState, State
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
     QueryBatch,
@@ -31,6 +31,7 @@ from raytx.orchestrator.user_code import location_of
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.store import Store
+    from raytx.actors.runtime.views import View
     from raytx.orchestrator.storage.writer_thread import Writer
 
 # Queries of all clients that may be queued
@@ -49,12 +50,17 @@ _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
 class _Call:
-    """The queries of one call, and the replies that are ready."""
+    """The queries of one call, and the replies that are ready; a snapshot has `make_view`."""
 
-    __slots__ = ("bytes", "done", "queries", "replies")
+    __slots__ = ("bytes", "done", "make_view", "queries", "replies")
 
-    def __init__(self, queries: Sequence[QueryRequest], done: asyncio.Future[None]) -> None:
-        self.queries, self.done = queries, done
+    def __init__(
+        self,
+        queries: Sequence[QueryRequest],
+        make_view: Callable[[], View] | None,
+        done: asyncio.Future[None],
+    ) -> None:
+        self.queries, self.make_view, self.done = queries, make_view, done
         self.replies: list[QueryReply] = []
         self.bytes = 0
 
@@ -78,7 +84,10 @@ class QueryServer:
         self._limit = TimeLimit(QUERY_S_MAX)
         self._timer: asyncio.TimerHandle | None = None
 
-    async def answer(self, queries: Sequence[QueryRequest]) -> list[QueryReply]:
+    async def answer(
+        self, queries: Sequence[QueryRequest], make_view: Callable[[], View] | None = None
+    ) -> list[QueryReply]:
+        """Answer from the committed state, or from a view, which is made in the writer."""
         if self._waiting + len(queries) > WAITING_MAX:
             return refuse_all(
                 queries,
@@ -86,7 +95,7 @@ class QueryServer:
                 f"{self._waiting} queries wait for service {self._service!r}",
                 RETRY_AFTER_MS,
             )
-        call = _Call(queries, asyncio.get_running_loop().create_future())
+        call = _Call(queries, make_view, asyncio.get_running_loop().create_future())
         self._waiting += len(queries)
         self._calls.append(call)
         if not self._running:
@@ -114,12 +123,34 @@ class QueryServer:
         self._store.tables.confirm()
         until_s = time.perf_counter() + TURN_S
         for call in calls:
-            for query in call.queries[len(call.replies) :]:
-                reply = self._reply(query, is_full=call.bytes >= BATCH_BYTES_MAX)
-                call.bytes += len(reply.answer)
-                call.replies.append(reply)
-                if time.perf_counter() >= until_s:
-                    return
+            if call.make_view is None:
+                self._answer_call(call, self._committed, until_s)
+            else:
+                self._answer_snapshot(call, call.make_view)
+            if time.perf_counter() >= until_s:
+                return
+
+    def _answer_snapshot(self, call: _Call, make_view: Callable[[], View]) -> None:
+        """A view does not outlive a batch, so its queries keep the writer longer than others."""
+        try:
+            view = make_view()
+        except DefiniteError as error:
+            if error.code == ErrorCode.STORE_REFUSED:
+                raise
+            call.replies = refuse_all(call.queries, error.code, error.message)
+        else:
+            self._answer_call(call, view.state, time.perf_counter() + QUERY_S_MAX)
+
+    def _answer_call(self, call: _Call, state: Callable[[], State], until_s: float) -> None:
+        for query in call.queries[len(call.replies) :]:
+            reply = self._reply(query, state, is_full=call.bytes >= BATCH_BYTES_MAX)
+            call.bytes += len(reply.answer)
+            call.replies.append(reply)
+            if time.perf_counter() >= until_s:
+                return
+
+    def _committed(self) -> State:
+        return QueryState(self._store.value_for_query, self._store.sorted_keys, self._store.scan)
 
     def _finish_job(self, _: None) -> None:
         self._running = False
@@ -134,26 +165,27 @@ class QueryServer:
         if self._calls:
             self._start_job()
 
-    def _reply(self, query: QueryRequest, *, is_full: bool) -> QueryReply:
+    def _reply(
+        self, query: QueryRequest, state: Callable[[], State], *, is_full: bool
+    ) -> QueryReply:
         if is_full:
             return QueryReply(query.number, code=ErrorCode.NOT_READY, message="the answer is full")
         if self._quarantine is None:
-            return self._ask_in_time(query)
+            return self._ask_in_time(query, state)
         mark = mark_of_query(query)
         if why := self._quarantine.refusal(mark):
             return QueryReply(query.number, code=ErrorCode.QUARANTINED, message=why)
-        reply = self._quarantine.run(Lane.BATCHES, mark, self._ask_in_time, query)
+        reply = self._quarantine.run(Lane.BATCHES, mark, self._ask_in_time, query, state)
         self._quarantine.acquit([(mark.transaction, mark.step)])
         return reply
 
-    def _ask_in_time(self, query: QueryRequest) -> QueryReply:
-        return self._limit.run(partial(self._ask, query)) or self._too_long(query)
+    def _ask_in_time(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
+        return self._limit.run(partial(self._ask, query, state)) or self._too_long(query)
 
-    def _ask(self, query: QueryRequest) -> QueryReply:
-        state = QueryState(self._store.value_for_query, self._store.sorted_keys, self._store.scan)
+    def _ask(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
         try:
             found = find_query(self._queries, self._service, query.query)
-            return QueryReply(query.number, found.reply(state, query.request))
+            return QueryReply(query.number, found.reply(state(), query.request))
         except DefiniteError as error:
             return QueryReply(query.number, code=error.code, message=error.message)
 
@@ -174,9 +206,9 @@ def refuse_all(
     return [QueryReply(query.number, b"", code, message, retry_after_ms) for query in queries]
 
 
-def decode_queries(payload: bytes) -> Sequence[QueryRequest]:
+def decode_queries(payload: bytes) -> QueryBatch:
     """Decode the queries of a call; raises as `decode_batch`."""
-    return decode_batch(_QUERIES, payload).queries
+    return decode_batch(_QUERIES, payload)
 
 
 def encode_answers(replies: list[QueryReply]) -> bytes:

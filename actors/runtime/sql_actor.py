@@ -129,6 +129,9 @@ class SqlBatchRunner(BatchRunner):
                 pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
             self.reload_epochs()
 
+    def why_no_snapshots(self) -> str:
+        return "it is a SqlService, whose data is in the app's own tables"
+
     def _handle(self, work: Work, batch: Any, runs: Any) -> Reply | None:
         command = work.command
         key = (command.transaction, command.step)

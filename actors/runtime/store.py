@@ -1,4 +1,4 @@
-"""A service's store: its ledger, its state and the highest epochs it has seen.
+"""A service's store: its ledger, state and lock rows, and the highest epochs it has seen.
 
 It adds checksums and caches to the tables of any engine. A batch is one write transaction: `begin`,
 reads, `write`, `commit`. The caches hold only committed data, because the process exits if a commit
@@ -15,8 +15,17 @@ import msgspec
 
 from raytx.actors.runtime.cache import KeyGuesser, LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.locks import LockRow
 from raytx.actors.runtime.state import Items, paged
-from raytx.orchestrator.storage.tables import ServiceChanges, ServiceTables, StoreFullError
+from raytx.orchestrator.storage.tables import (
+    ALL_ROWS,
+    Columns,
+    ServiceChanges,
+    ServiceTables,
+    StoreFullError,
+    is_whole_lock,
+    lock_row,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -37,6 +46,7 @@ _ASKED, _PREPARED = RowState.ASKED, RowState.PREPARED
 _MISS: Final = b"\xc1"
 
 _encode = msgspec.msgpack.Encoder().encode
+_decode_lock = msgspec.msgpack.Decoder(LockRow).decode
 
 
 class Retention(msgspec.Struct, frozen=True):
@@ -81,6 +91,14 @@ def row_of(columns: tuple[object, ...]) -> Row | None:
     return row if row_crc(row) == crc else None
 
 
+def lock_of(columns: Columns) -> LockRow | None:
+    """Decode the columns of a lock row; None where they are damaged."""
+    try:
+        return _decode_lock(columns[4]) if is_whole_lock(columns) else None
+    except msgspec.MsgspecError:
+        return None
+
+
 class Store:
     """A service's store, open for its only writer; used from one thread.
 
@@ -96,6 +114,7 @@ class Store:
         # of a saga would read the rows of all steps before it.
         self._steps: dict[str, set[str]] = {}
         self._guesser: KeyGuesser | None = None
+        self._locks: Mapping[Key, LockRow | None] = {}
         try:
             self.retention = self._stored_retention = _retention(tables)
             self._new = RecentIds(tables.newest_transaction(), NEW_IDS_MAX)
@@ -107,13 +126,31 @@ class Store:
     def epochs(self) -> dict[int, int]:
         return self.tables.epochs()
 
-    def open_keys(self) -> list[Key]:
-        """The rows that are PREPARED or ASKED, oldest first."""
-        return self.tables.open_keys()
+    def open_keys(self, after: Key = ("", ""), limit: int = ALL_ROWS) -> list[Key]:
+        """A page of the rows that are PREPARED or ASKED, oldest first."""
+        return self.tables.open_keys(after, limit)
+
+    def lock_rows(self) -> list[LockRow]:
+        found = []
+        for columns in self.tables.lock_rows():
+            lock = lock_of(columns)
+            if lock is None:
+                raise self.tables.damaged(f"the lock row of {columns[0]} {columns[1]} is damaged")
+            found.append(lock)
+        return found
+
+    def change_locks(self, locks: Mapping[Key, LockRow | None]) -> None:
+        """Add lock rows to the next `write`; None deletes a row."""
+        self._locks = locks
 
     def still_open(self, keys: Iterable[Key]) -> list[Key]:
         """Those of the keys whose rows are PREPARED or ASKED."""
         return [key for key, row in self.load(keys).items() if row.is_open]
+
+    def forget(self, key: Key) -> None:
+        """Drop a ledger row from the caches."""
+        self._prepared.forget(key)
+        self._steps.pop(key[0], None)
 
     def begin(self) -> None:
         """Begin a batch; raises `SupersededError` if a successor has opened the store."""
@@ -121,7 +158,7 @@ class Store:
 
     def rollback(self) -> None:
         """Undo the transaction, if one is open, and go back to the retention that is stored."""
-        self.retention = self._stored_retention
+        self.retention, self._locks = self._stored_retention, {}
         self.tables.rollback()
 
     def expect(self, requests: Iterable[bytes]) -> None:
@@ -160,6 +197,14 @@ class Store:
                 )
                 self._values.put(key, value)
         return value
+
+    def values(self, keys: Iterable[str]) -> dict[str, bytes | None]:
+        """Return the encoded values of several keys, in at most one query."""
+        found = {key: self._values.peek(key, _MISS) for key in keys}
+        if missing := [key for key, value in found.items() if value is _MISS]:
+            found.update(dict.fromkeys(missing))
+            found.update({row[0]: self._checked(*row) for row in self.tables.values(missing)})
+        return found
 
     def value_for_query(self, key: str) -> bytes | None:
         """Like `value`, but the cache stays as the handlers have left it."""
@@ -211,6 +256,12 @@ class Store:
         if self.retention is not self._stored_retention:
             retention = self.retention.watermark_ms, sorted(self.retention.exempt)
             changes.meta.append(("retention", _encode(retention)))
+        for key, lock in self._locks.items():
+            if lock is None:
+                changes.unlocked.append(key)
+            else:
+                changes.locked.append(lock_row(*key, lock.execution, lock.position, _encode(lock)))
+        self._locks = {}
         self.tables.write(changes)
 
     def commit(self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None]) -> None:

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from raytx.actors.runtime.ledger import RowState
+from raytx.actors.runtime.ledger import Row, RowState
+from raytx.actors.runtime.locks import EXCLUSIVE, INSERT, SHARED
 from raytx.actors.runtime.state import QueryState, State, paged
-from raytx.actors.runtime.store import row_of, value_crc
+from raytx.actors.runtime.store import lock_of, row_of, value_crc
 from raytx.orchestrator.core.saga import decode_plain
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, StepState
-from raytx.orchestrator.storage.sql_tables import scan_state
+from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep, ServiceAudit, StepState
+from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, StoreError
 from raytx.orchestrator.values.redaction import redact
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
+_MODE_NAMES = {SHARED: "shared", INSERT: "insert", EXCLUSIVE: "exclusive"}
 
 
 class Audit(Protocol):
@@ -83,6 +85,11 @@ class StoreReader:
             if row is not None:
                 yield row
 
+    def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
+        """All lock rows, or one transaction's, in id order; `audit` names the damaged ones."""
+        rows = load_lock_rows(self._sql, None if transaction is None else [transaction])
+        return filter(None, map(locked_step, rows))
+
     def state(self) -> State:
         """The service's state, read on demand, until the reader is closed."""
         return SnapshotState(self._sql)
@@ -103,6 +110,7 @@ class StoreReader:
         for _ in rows:
             pass
         damaged.extend(self._damaged_values())
+        damaged.extend(self._damaged_locks())
         return ServiceAudit(report.totals, damaged + report.violations)
 
     def close(self) -> None:
@@ -143,6 +151,14 @@ class StoreReader:
         except StoreError as error:
             yield f"the state cannot be read to its end: {error}"
 
+    def _damaged_locks(self) -> Iterator[str]:
+        try:
+            for row in load_lock_rows(self._sql):
+                if lock_of(row) is None:
+                    yield f"the lock row of {row[0]} {row[1]} is damaged: its checksum does not fit"
+        except StoreError as error:
+            yield f"the lock rows cannot be read: {error}"
+
 
 class SnapshotState(QueryState):
     """A snapshot of a service's state, read on demand; `items()` streams in key order."""
@@ -179,8 +195,19 @@ class _StreamedItems(ItemsView[str, Any]):
 def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
     """Decode the columns of a ledger row; None where they are damaged."""
     row = row_of(columns)
-    if row is None:
+    return None if row is None else _plain_row(row)
+
+
+def locked_step(columns: tuple[object, ...]) -> LockedStep | None:
+    """Decode the columns of a lock row; None where they are damaged."""
+    lock = lock_of(columns)
+    if lock is None:
         return None
+    modes = {key: _MODE_NAMES[mode] for key, mode in lock.modes.items()}
+    return LockedStep(_plain_row(lock.row), lock.execution, lock.position, modes, list(lock.writes))
+
+
+def _plain_row(row: Row) -> LedgerRow:
     return LedgerRow(
         row.transaction,
         row.step,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from raytx.actors.runtime.batch import Outcome
-    from raytx.actors.runtime.operation import State
+    from raytx.actors.runtime.state import State
     from raytx.orchestrator.core.messages import Command
 
 _FAILED = frozenset({Status.ERROR, Status.VIOLATION, Status.FENCED})
@@ -56,6 +56,8 @@ class ServiceSpans:
                 span = self._open.pop(_key(work.command), None) if reply is not None else None
                 if span is None or reply is None:
                     continue
+                if reply.lock is not None:
+                    span.set_attribute("raytx.lock.holder", reply.lock.holder)
                 span.set_attribute("raytx.status", reply.status.name)
                 if reply.code:
                     span.set_attribute("raytx.code", reply.code)

@@ -54,6 +54,23 @@ class StepState(msgspec.Struct, frozen=True, gc=False):
     state: str
 
 
+class LockedStep(msgspec.Struct, frozen=True):
+    """A lock row: a step at a serializable service that has voted yes and awaits the decision.
+
+    The step has no ledger row yet, and its writes are not in the state.
+    """
+
+    # As the ledger would have it, PREPARED
+    row: LedgerRow
+    execution: int
+    # Orders the steps of one transaction at this service as they ran
+    position: int
+    # "shared", "exclusive" or "insert" by key; the key None is the set of all keys
+    locks: dict[str | None, str]
+    # The keys that its commit writes or deletes
+    writes: list[str]
+
+
 class ServiceAudit(msgspec.Struct):
     """The result of a service's own audit.
 
@@ -81,6 +98,9 @@ class LedgerReader(Protocol):
         Raises:
             DefiniteError: E_STORE_REFUSED where the ledger cannot be read to its end.
         """
+
+    def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
+        """Yield all lock rows, or one transaction's, in id order; `rows` does not have them."""
 
     def audit(self) -> ServiceAudit:
         """Run the service's own checks over state and ledger of this snapshot."""
@@ -175,7 +195,7 @@ class HandlerCall(NamedTuple):
     """One call of a handler that a service is about to make.
 
     Attributes:
-        part: "prepare", "commit", "rollback", "perform" or "query".
+        part: "prepare", "commit", "rollback", "perform", "transact" or "query".
         operation: the operation's name, or the query's.
         transaction: the transaction's id; "" for a query.
         step: the step's name; "" for a query.

@@ -1,0 +1,345 @@
+"""The locks of a serializable service: who holds each key, who waits, and who is wounded; pure.
+
+Transaction ids sort by age, so a smaller id is an older transaction. No method looks at all locks
+or all waiters, except those for reports and for the repeated wounds.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator, Mapping
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from raytx.actors.runtime.ledger import Key, Row
+from raytx.orchestrator.core.messages import LockWait
+
+# Modes are bits: to hold both weaker ones excludes everybody, as EXCLUSIVE does
+SHARED: Final = 1
+INSERT: Final = 2
+EXCLUSIVE: Final = SHARED | INSERT
+# Stands for the set of all keys, which iteration reads, and creating or deleting a key changes
+KEY_SET: Final = None
+
+LockKey = str | None
+Modes = dict[LockKey, int]
+# Encoded values; None deletes the key
+Writes = dict[str, bytes | None]
+_NOBODY: Final[Mapping[str, Any]] = {}
+
+
+def conflict(mode: int, other: int) -> bool:
+    return mode | other == EXCLUSIVE
+
+
+class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The yes vote of a locking step; its msgpack is the `data` of the table `locks`."""
+
+    # PREPARED; it enters the ledger when it is committed or finally rolled back
+    row: Row
+    execution: int
+    # Orders the rows of one transaction as their steps ran
+    position: int
+    modes: Modes
+    writes: Writes
+
+
+class Waiter(msgspec.Struct, gc=False):
+    """A step that waits for locks; it is in the queue of each key in `modes`."""
+
+    key: Key
+    execution: int
+    modes: Modes
+    # What the caller needs to run the step again
+    work: Any
+    # Unix ms
+    since_ms: int
+    # The one key whose release makes it worth looking at this waiter again
+    blocked_on: LockKey = None
+
+
+class _Queue:
+    """The waiters of one key, oldest first: all by mode, and those that are blocked on it."""
+
+    __slots__ = ("blocked", "by_mode")
+
+    def __init__(self) -> None:
+        self.by_mode: dict[int, list[Key]] = {}
+        self.blocked: list[Key] = []
+
+    def oldest_in_conflict(self, mode: int) -> str:
+        """The oldest transaction that waits for a conflicting mode; "" if there is none."""
+        oldest = ""
+        for wanted, steps in self.by_mode.items():
+            if conflict(mode, wanted) and (not oldest or steps[0][0] < oldest):
+                oldest = steps[0][0]
+        return oldest
+
+
+class LockTable:
+    """Lock rows and waiters, with the changes that are not durable yet.
+
+    The holders of a key never conflict with each other. So they all have the same mode, unless
+    there is only one, and any of them tells whether a request conflicts.
+
+    Attributes:
+        changed: for each step whose row has changed since `settle`, its row before that.
+        waiting: the number of waiters.
+    """
+
+    def __init__(self, rows: Iterable[LockRow] = (), waiters: Iterable[Waiter] = ()) -> None:
+        # By transaction and step, in the order of `position`
+        self._rows: dict[str, dict[str, LockRow]] = {}
+        self._holders: dict[LockKey, dict[str, int]] = {}
+        self._buffers: dict[str, tuple[int, Writes]] = {}
+        self._waiters: dict[str, dict[str, Waiter]] = {}
+        self._queues: dict[LockKey, _Queue] = {}
+        # Dictionaries as ordered sets: the order of a set of texts differs between processes
+        self._freed: dict[LockKey, None] = {}
+        self._unsent_wounds: dict[str, None] = {}
+        self._wounded: set[str] = set()
+        self._waited: dict[Key, Waiter | None] = {}
+        self.changed: dict[Key, LockRow | None] = {}
+        self.waiting = 0
+        for lock in sorted(rows, key=attrgetter("position")):
+            self._add(lock)
+        for waiter in waiters:
+            self._enqueue(waiter)
+        self.settle()
+
+    @property
+    def holding(self) -> int:
+        """The number of transactions that hold locks."""
+        return len(self._rows)
+
+    @property
+    def locked_keys(self) -> int:
+        return len(self._holders)
+
+    def rows(self) -> list[LockRow]:
+        return [lock for steps in self._rows.values() for lock in steps.values()]
+
+    def rows_of(self, transaction: str) -> Mapping[str, LockRow]:
+        """A transaction's rows by step, in the order in which they ran."""
+        return self._rows.get(transaction, _NOBODY)
+
+    def waiters_of(self, transaction: str) -> Mapping[str, Waiter]:
+        return self._waiters.get(transaction, _NOBODY)
+
+    def waiters(self) -> list[Waiter]:
+        return [waiter for steps in self._waiters.values() for waiter in steps.values()]
+
+    def next_position(self, transaction: str) -> int:
+        rows = self._rows.get(transaction)
+        return next(reversed(rows.values())).position + 1 if rows else 0
+
+    def buffered(self, transaction: str, execution: int) -> Writes:
+        """The writes of one execution's steps so far; the caller must not change them."""
+        buffer = self._buffers.get(transaction)
+        if buffer is None or buffer[0] != execution:
+            buffer = self._buffers[transaction] = execution, {}
+            for lock in self._rows[transaction].values():
+                if lock.execution == execution:
+                    buffer[1].update(lock.writes)
+        return buffer[1]
+
+    def blocker(self, transaction: str, modes: Modes) -> LockWait | None:
+        """The first lock that the transaction cannot get now; None if it can get all."""
+        holders, queues = self._holders, self._queues
+        for key, mode in modes.items():
+            if (key in holders or key in queues) and (
+                other := self._blocker_of(transaction, key, mode)
+            ):
+                return LockWait(key, other)
+        return None
+
+    def hold(self, lock: LockRow) -> None:
+        """Grant locks that have no `blocker`; the row replaces one of an earlier execution."""
+        transaction, step = lock.row.transaction, lock.row.step
+        if earlier := self._rows.get(transaction, _NOBODY).get(step):
+            self._drop(transaction, [earlier])
+        self.changed.setdefault((transaction, step), None)
+        self._add(lock)
+
+    def release(self, transaction: str, execution_max: int) -> list[LockRow]:
+        """Drop a transaction's rows and waiters up to an execution; returns the rows, in order."""
+        if transaction in self._waiters:
+            for waiter in list(self._waiters[transaction].values()):
+                if waiter.execution <= execution_max:
+                    self.leave(waiter)
+        rows = self._rows.get(transaction, _NOBODY).values()
+        dropped = [lock for lock in rows if lock.execution <= execution_max]
+        if dropped:
+            self._drop(transaction, dropped)
+        return dropped
+
+    def wait(self, waiter: Waiter) -> None:
+        """Queue a step that is not queued yet, and wound the younger holders in its way."""
+        self._waited.setdefault(waiter.key, None)
+        self._enqueue(waiter)
+
+    def leave(self, waiter: Waiter) -> None:
+        transaction, step = waiter.key
+        self._waited.setdefault(waiter.key, waiter)
+        self.waiting -= 1
+        del self._waiters[transaction][step]
+        if not self._waiters[transaction]:
+            del self._waiters[transaction]
+        _remove(self._queues[waiter.blocked_on].blocked, waiter.key)
+        for key, mode in waiter.modes.items():
+            queue = self._queues[key]
+            _remove(queue.by_mode[mode], waiter.key)
+            if not queue.by_mode[mode]:
+                del queue.by_mode[mode]
+            if queue.by_mode:
+                self._freed[key] = None
+            else:
+                del self._queues[key]
+
+    def unblocked(self) -> Iterator[Waiter]:
+        """Take the waiters that can get their locks now; run each before asking for the next."""
+        while self._freed:
+            key, _ = self._freed.popitem()
+            if key in self._queues and (waiter := self._unblocked_on(key)):
+                self._freed[key] = None
+                self.leave(waiter)
+                yield waiter
+
+    def take_wounds(self) -> list[str]:
+        """The transactions that were wounded since the last call."""
+        wounds, self._unsent_wounds = self._unsent_wounds, {}
+        return list(wounds)
+
+    def in_the_way(self) -> dict[str, bool]:
+        """The holders that others wait for, and whether one of those others is older."""
+        found: dict[str, bool] = {}
+        for key, queue in self._queues.items():
+            for holder, mode in self._holders.get(key, _NOBODY).items():
+                if oldest := queue.oldest_in_conflict(mode):
+                    found[holder] = found.get(holder, False) or oldest < holder
+        return found
+
+    def settle(self) -> None:
+        """Forget what has changed, because it is durable."""
+        self.changed, self._waited = {}, {}
+
+    def undone(self) -> LockTable:
+        """A table as this one was at the last `settle`."""
+        rows = {(one.row.transaction, one.row.step): one for one in self.rows()} | self.changed
+        waiters = {one.key: one for one in self.waiters()} | self._waited
+        table = LockTable(filter(None, rows.values()), filter(None, waiters.values()))
+        # The undone changes may have moved a waiter's `blocked_on` to a key that is free again
+        table._freed = dict.fromkeys(table._queues)
+        return table
+
+    def _blocker_of(self, transaction: str, key: LockKey, mode: int) -> str:
+        """A conflicting holder, else an older conflicting waiter; "" if there is neither."""
+        holders = self._holders.get(key, _NOBODY)
+        for holder, held in holders.items():
+            if holder != transaction:
+                if conflict(mode, held):
+                    return holder
+                break
+        queue = self._queues.get(key)
+        # A holder passes the queue, whose waiters may be waiting for this very transaction
+        if queue is None or transaction in holders:
+            return ""
+        oldest = queue.oldest_in_conflict(mode)
+        return oldest if oldest < transaction else ""
+
+    def _unblocked_on(self, key: LockKey) -> Waiter | None:
+        """A waiter that was blocked on this key and has no blocker now."""
+        holders = self._holders.get(key, _NOBODY)
+        if len(holders) == 1:
+            # The only holder may wait for a stronger mode, behind waiters that wait for it
+            for waiter in list(self.waiters_of(next(iter(holders))).values()):
+                if waiter.blocked_on == key and self._review(waiter):
+                    return waiter
+        blocked = self._queues[key].blocked
+        while blocked:
+            transaction, step = blocked[0]
+            waiter = self._waiters[transaction][step]
+            # Younger waiters want the same mode or a conflicting one, so they are blocked as well
+            if self._blocker_of(transaction, key, waiter.modes[key]):
+                return None
+            if self._review(waiter):
+                return waiter
+        return None
+
+    def _review(self, waiter: Waiter) -> bool:
+        """Return whether a waiter has no blocker; otherwise note the key that blocks it now."""
+        found = self.blocker(waiter.key[0], waiter.modes)
+        if found is not None:
+            _remove(self._queues[waiter.blocked_on].blocked, waiter.key)
+            waiter.blocked_on = found.key
+            insort(self._queues[found.key].blocked, waiter.key)
+        return found is None
+
+    def _enqueue(self, waiter: Waiter) -> None:
+        transaction, step = waiter.key
+        self._waiters.setdefault(transaction, {})[step] = waiter
+        self.waiting += 1
+        for key, mode in waiter.modes.items():
+            queue = self._queues.get(key) or self._queues.setdefault(key, _Queue())
+            steps = queue.by_mode.setdefault(mode, [])
+            insort(steps, waiter.key)
+            # Otherwise an older waiter for the same mode has wounded them
+            if steps[0] == waiter.key:
+                self._wound_younger_holders(transaction, key, mode)
+        insort(self._queues[waiter.blocked_on].blocked, waiter.key)
+
+    def _wound_younger_holders(self, transaction: str, key: LockKey, mode: int) -> None:
+        for holder, held in self._holders.get(key, _NOBODY).items():
+            if holder != transaction and not conflict(mode, held):
+                return
+            if holder > transaction:
+                self._wound(holder)
+
+    def _wound(self, transaction: str) -> None:
+        if transaction not in self._wounded:
+            self._wounded.add(transaction)
+            self._unsent_wounds[transaction] = None
+
+    def _add(self, lock: LockRow) -> None:
+        transaction = lock.row.transaction
+        self._rows.setdefault(transaction, {})[lock.row.step] = lock
+        buffer = self._buffers.get(transaction)
+        if buffer is not None and buffer[0] == lock.execution:
+            buffer[1].update(lock.writes)
+        for key, mode in lock.modes.items():
+            holders = self._holders.get(key)
+            if holders is None:
+                self._holders[key] = {transaction: mode}
+            else:
+                holders[transaction] = holders.get(transaction, 0) | mode
+            # It has passed the queue, and is now in the way of an older waiter
+            if (
+                key in self._queues
+                and "" < self._queues[key].oldest_in_conflict(mode) < transaction
+            ):
+                self._wound(transaction)
+
+    def _drop(self, transaction: str, dropped: list[LockRow]) -> None:
+        """Release all of a transaction's locks, then take those of its remaining rows again."""
+        rows = self._rows.pop(transaction)
+        self._buffers.pop(transaction, None)
+        self._wounded.discard(transaction)
+        for lock in rows.values():
+            for key in lock.modes:
+                holders = self._holders.get(key)
+                if holders is not None and holders.pop(transaction, 0):
+                    if not holders:
+                        del self._holders[key]
+                    if key in self._queues:
+                        self._freed[key] = None
+        for lock in dropped:
+            self.changed.setdefault((transaction, lock.row.step), lock)
+            del rows[lock.row.step]
+        for lock in rows.values():
+            self._add(lock)
+
+
+def _remove(steps: list[Key], step: Key) -> None:
+    del steps[bisect_left(steps, step)]

@@ -1,0 +1,402 @@
+"""Runs the batches of a serializable service: a step runs first, and then takes its locks.
+
+A yes vote is a lock row with the step's buffered writes. A commit applies the rows of the decided
+execution without calling the app's code. Only then does a step get a ledger row.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batch import (
+    UNASKED,
+    Batch,
+    BatchRunner,
+    Outcome,
+    RefusedRequest,
+    Runs,
+    Work,
+    encode_result,
+    is_fatal,
+)
+from raytx.actors.runtime.ledger import Action, Key, Row, decide, reply_for
+from raytx.actors.runtime.locks import (
+    EXCLUSIVE,
+    INSERT,
+    KEY_SET,
+    SHARED,
+    LockKey,
+    LockRow,
+    LockTable,
+    Modes,
+    Waiter,
+    Writes,
+)
+from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.state import BatchState, Items, OperationState
+from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.core.ids import began_ms_of, partition_of
+from raytx.orchestrator.core.messages import (
+    ALL_EXECUTIONS,
+    Command,
+    Inquiry,
+    Kind,
+    LockWait,
+    Reply,
+    Status,
+)
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
+from raytx.orchestrator.values.redaction import redact
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from raytx.actors.runtime.operation import Operation
+    from raytx.actors.runtime.provider import Provider
+    from raytx.actors.runtime.store import Retention, Store
+
+# A waiter's key is repeated in replies, reports and errors
+KEY_SHOWN_CHARS_MAX: Final = 256
+# Looking up a member of an enum costs as much as a call
+_PREPARE, _COMMIT, _ROLLBACK = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class SerializableRunner(BatchRunner):
+    """Runs the batches of a `SerializableService`; `locks` is rebuilt from the stored rows."""
+
+    locks: LockTable
+
+    def __init__(
+        self,
+        service: str,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider | None = None,
+    ) -> None:
+        super().__init__(service, operations, store, provider)
+        self.locks = LockTable(store.lock_rows())
+        # Of the steps that have waited for locks and then ran
+        self.wait_ms = Histogram()
+
+    def run(
+        self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
+    ) -> list[Outcome]:
+        """See `BatchRunner`; the outcomes include those of earlier steps that have waited."""
+        try:
+            outcomes = super().run(works, retention, now_ms, admitting=admitting)
+        except BaseException:
+            # On a full disk, the batch runs again
+            self.locks = self.locks.undone()
+            raise
+        self.locks.settle()
+        return outcomes
+
+    def still_open(self, keys: Iterable[Key]) -> dict[Key, int]:
+        found = ((key, self.locks.rows_of(key[0]).get(key[1])) for key in keys)
+        return {key: lock.execution for key, lock in found if lock is not None}
+
+    def open_keys(self, limit: int) -> list[Key]:  # noqa: ARG002 - they are all in memory anyway
+        return sorted((lock.row.transaction, lock.row.step) for lock in self.locks.rows())
+
+    def check_kind(self) -> None:
+        self._refuse_other_kind(self._store.open_keys(limit=1), "Service", "SerializableService")
+
+    def new_wounds(self) -> list[Inquiry]:
+        return self._inquiries(dict.fromkeys(self.locks.take_wounds(), True))
+
+    def repeated_wounds(self) -> list[Inquiry]:
+        """Inquiries about all holders that others wait for; those of the younger ones wound."""
+        return self._inquiries(self.locks.in_the_way())
+
+    def waits(self, limit: int, involving: str = "") -> list[dict[str, Any]]:
+        """The oldest waiters, or a transaction's own followed by those that wait for it.
+
+        The key None is the set of all keys.
+        """
+        found: list[dict[str, Any]] = []
+        waiters = sorted(self.locks.waiters(), key=lambda one: (one.key[0] != involving, one.key))
+        for waiter in waiters:
+            transaction, step = waiter.key
+            blocker = self.locks.blocker(transaction, waiter.modes)
+            if blocker is not None and involving in ("", transaction, blocker.holder):
+                wait = {"transaction": transaction, "step": step, "since_ms": waiter.since_ms}
+                found.append(wait | {"key": _shown(blocker).key, "holder": blocker.holder})
+                if len(found) == limit:
+                    break
+        return found
+
+    def _inquiries(self, holders: Mapping[str, bool]) -> list[Inquiry]:
+        """One for each execution of a holder, since the answer applies to all of its rows."""
+        found = []
+        for transaction, wound in holders.items():
+            epoch = self.fence.epochs.get(partition_of(transaction), 0)
+            steps = {lock.execution: step for step, lock in self.locks.rows_of(transaction).items()}
+            for execution, step in steps.items():
+                found.append(Inquiry(transaction, step, epoch, execution, wound))
+        return found
+
+    def _handle_all(self, works: list[Work], batch: Batch, runs: Runs) -> None:
+        """Handle the messages; waiters run as soon as their locks are free, before new steps."""
+        locks, add = self.locks, self._outcomes.append
+        for work in works:
+            add(Outcome(work, self._handle(work, batch, runs)))
+            if locks.waiting:
+                for waiter in locks.unblocked():
+                    add(Outcome(waiter.work, self._resume(waiter, batch, runs)))
+        batch.locks = locks.changed
+        self._store.change_locks(
+            {
+                key: now
+                for key, before in locks.changed.items()
+                if (now := locks.rows_of(key[0]).get(key[1])) is not before
+            }
+        )
+
+    def _resume(self, waiter: Waiter, batch: Batch, runs: Runs) -> Reply | None:
+        command: Command = waiter.work.command
+        if not self.fence.admits(partition_of(command.transaction), command.epoch):
+            return ledger.fenced(command)
+        reply = self._handle(waiter.work, batch, runs)
+        if again := self.locks.waiters_of(command.transaction).get(command.step):
+            again.since_ms = waiter.since_ms
+        else:
+            self.wait_ms.observe(max(batch.now_ms - waiter.since_ms, 0))
+        return reply
+
+    def _handle(self, work: Work, batch: Batch, runs: Runs) -> Reply | None:
+        kind = work.command.kind
+        if kind is _COMMIT:
+            return self._commit(work.command, batch)
+        if kind is _ROLLBACK:
+            return self._rollback(work.command, batch)
+        if kind is _PREPARE and (reply := self._answer_known(work)):
+            return reply
+        return super()._handle(work, batch, runs)
+
+    def _answer_known(self, work: Work) -> Reply | None:
+        """Answer a prepare whose step holds or awaits locks; None if it has to run."""
+        command = work.command
+        lock = self.locks.rows_of(command.transaction).get(command.step)
+        waiter = self.locks.waiters_of(command.transaction).get(command.step)
+        if lock is None and waiter is None:
+            return None
+        if lock is not None and lock.execution == command.execution:
+            return reply_for(
+                decide(lock.row, command, watermark_ms=0, exempt=()), lock.row, command
+            )
+        if any(one and one.execution > command.execution for one in (lock, waiter)):
+            message = "the step has been prepared again by a later execution"
+            return ledger.answer(command, Status.NO, ErrorCode.LATE_PREPARE, message)
+        if waiter is None:
+            return None
+        blocker = self.locks.blocker(command.transaction, waiter.modes)
+        if waiter.execution < command.execution or blocker is None:
+            self.locks.leave(waiter)
+            return None
+        # The vote goes to the latest attempt
+        if command.attempt >= waiter.work.command.attempt:
+            waiter.work = work
+        return _waiting(command, blocker)
+
+    def _transact(self, work: Work, _row: Row | None, batch: Batch) -> Reply | None:
+        """Run a step, and vote if it can lock every key that it has used."""
+        command = work.command
+        operation, request = self._read(command, accepted=False)
+        # Only for simulated latency
+        if operation.asks and work.answer is UNASKED:
+            return None
+        used = KeysUsed(self._seen_by(command, batch), operation.name)
+        state = OperationState(used)
+        try:
+            result = operation.start(command, state, request, work.answer)
+        except BaseException as error:
+            # Like a refusal, it may rest on a value that another transaction is changing
+            if not is_fatal(error) and (reply := self._wait(work, used.modes(command), batch)):
+                return reply
+            raise
+        if not isinstance(result, Refused):
+            state.merge()
+        modes = used.modes(command, batch.state)
+        if reply := self._wait(work, modes, batch):
+            return reply
+        if isinstance(result, Refused):
+            return self._refuse(command, batch, result.code, result.message)
+        row = ledger.prepared(command, encode_result(operation, result)[0], batch.now_ms)
+        position = self.locks.next_position(command.transaction)
+        lock = LockRow(row, command.execution, position, modes, used.writes)
+        check_size(lock)
+        self.locks.hold(lock)
+        return ledger.vote(command, row)
+
+    def _seen_by(self, command: Command, batch: Batch) -> BatchState:
+        """The committed state, with the buffered writes of the step's own execution."""
+        if not self.locks.rows_of(command.transaction):
+            return batch.state
+        return batch.state.layered(self.locks.buffered(command.transaction, command.execution), [])
+
+    def _wait(self, work: Work, modes: Modes, batch: Batch) -> Reply | None:
+        """Queue the step if one of its locks is not available; None if all are."""
+        command = work.command
+        blocker = self.locks.blocker(command.transaction, modes)
+        if blocker is None:
+            return None
+        key = (command.transaction, command.step)
+        self.locks.wait(Waiter(key, command.execution, modes, work, batch.now_ms, blocker.key))
+        return _waiting(command, blocker)
+
+    def _refuse(self, command: Command, _batch: Batch, code: str, message: str) -> Reply:
+        """Store nothing: a refusal keeps no locks, and may be that of a superseded execution."""
+        return ledger.answer(command, Status.NO, code, message)
+
+    def _commit(self, command: Command, batch: Batch) -> Reply:
+        """Apply all rows of the decided execution in the order in which they ran; drop the rest."""
+        key = (command.transaction, command.step)
+        own = self.locks.rows_of(command.transaction).get(command.step)
+        # An inquiry may have been about a step that the decided execution does not have
+        if command.attempt and (own is None or own.execution != command.execution):
+            row, action = self._ledger_action(command, batch)
+            if action is Action.VIOLATION:
+                return reply_for(action, row, command)
+        for lock in self.locks.release(command.transaction, ALL_EXECUTIONS):
+            if lock.execution == command.execution:
+                batch.state.writes.update(lock.writes)
+                batch.put(ledger.finished(lock.row, command, batch.now_ms))
+        return ledger.ack(command, batch.changed.get(key) or batch.loaded.get(key))
+
+    def _rollback(self, command: Command, batch: Batch) -> Reply:
+        """Drop the rows up to an execution; only the final rollback leaves ledger rows."""
+        if 0 < command.execution < ALL_EXECUTIONS:
+            self.locks.release(command.transaction, command.execution)
+            return ledger.ack(command, None)
+        row, action = self._ledger_action(command, batch)
+        if action is Action.VIOLATION:
+            return reply_for(action, row, command)
+        dropped = self.locks.release(command.transaction, ALL_EXECUTIONS)
+        # The watermark refuses the late prepares of an expired transaction, whose rows are purged
+        if not self._has_expired(command.transaction):
+            if action is Action.TOMBSTONE:
+                batch.put(ledger.tombstone(command, batch.now_ms))
+            for lock in dropped:
+                batch.put(ledger.finished(lock.row, command, batch.now_ms))
+        return ledger.ack(command, None)
+
+    def _ledger_action(self, command: Command, batch: Batch) -> tuple[Row | None, Action]:
+        key, retention = (command.transaction, command.step), self._store.retention
+        row = batch.changed.get(key) or batch.loaded.get(key)
+        return row, decide(
+            row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt
+        )
+
+    def _has_expired(self, transaction: str) -> bool:
+        retention = self._store.retention
+        is_old = began_ms_of(transaction) < retention.watermark_ms
+        return is_old and transaction not in retention.exempt
+
+    _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
+
+
+def runner_for(
+    service: str, operations: Mapping[str, Operation], store: Store, provider: Provider | None
+) -> BatchRunner:
+    """Make the runner for a service whose state is in its store."""
+    locks = any(operation.locks for operation in operations.values())
+    return (SerializableRunner if locks else BatchRunner)(service, operations, store, provider)
+
+
+class KeysUsed:
+    """A `Layer` that notes the keys which one step reads, and keeps the step's writes."""
+
+    __slots__ = ("_below", "_operation", "key_length_max", "reads", "writes")
+
+    def __init__(self, below: BatchState, operation: str) -> None:
+        self._below, self._operation, self.key_length_max = below, operation, below.key_length_max
+        self.reads: Modes = {}
+        self.writes: Writes = {}
+
+    def stored(self, key: str) -> bytes | None:
+        # An absent key is locked too. The key may be a member of an enum.
+        self.reads[key if type(key) is str else str.__str__(key)] = SHARED
+        return self._below.value(key)
+
+    def keys(self) -> Iterator[str]:
+        self.reads[KEY_SET] = SHARED
+        return self._below.keys()
+
+    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+        self.reads[KEY_SET] = SHARED
+        for key, value in self._below.scan(prefix, after, limit):
+            self.reads[key] = SHARED
+            self._check_count(self.reads)
+            yield key, value
+
+    def modes(self, command: Command, committed: BatchState | None = None) -> Modes:
+        """The locks that the step needs; raises `RefusedRequest` if they are too many."""
+        modes = dict.fromkeys(self.reads, EXCLUSIVE) if command.exclusive else dict(self.reads)
+        modes.update(dict.fromkeys(self.writes, EXCLUSIVE))
+        self._check_count(modes)
+        if committed is not None:
+            for key, value in self.writes.items():
+                if (value is None) != (committed.value(key) is None):
+                    modes[KEY_SET] = modes.get(KEY_SET, 0) | INSERT
+                    break
+        return modes
+
+    def _check_count(self, modes: Modes) -> None:
+        if len(modes) - (KEY_SET in modes) > LOCK_KEYS_MAX:
+            beyond = [key for key in modes if key is not KEY_SET][LOCK_KEYS_MAX]
+            raise RefusedRequest(
+                ErrorCode.TOO_LARGE,
+                f"transact_{self._operation} used more than {LOCK_KEYS_MAX} keys, among them "
+                f"{_named(beyond)}: give its scan a limit, or split the work into several steps",
+            )
+
+
+def check_size(lock: LockRow) -> None:
+    """Raise `RefusedRequest` for a row that is too large, naming its largest part."""
+    size = len(_encode(lock))
+    if size <= LOCK_ROW_BYTES_MAX:
+        return
+    row, written = lock.row, {key: len(value or b"") for key, value in lock.writes.items()}
+    parts = {
+        "its request": len(row.request),
+        "its result": len(row.result),
+        f"its {len(lock.modes)} keys": len(_encode(lock.modes)),
+    }
+    if written:
+        key = max(written, key=written.__getitem__)
+        parts[f"its writes, of which state[{_named(key)}] is the largest"] = sum(written.values())
+    largest = max(parts, key=parts.__getitem__)
+    raise RefusedRequest(
+        ErrorCode.TOO_LARGE,
+        f"transact_{row.operation} needs {size} bytes until its commit, at most "
+        f"{LOCK_ROW_BYTES_MAX}; {parts[largest]} are for {largest}: "
+        "store less, or split the work into several steps",
+    )
+
+
+def _named(key: LockKey) -> str:
+    return repr(clipped(redact(key or ""), ECHO_CHARS_MAX))
+
+
+def _shown(blocker: LockWait) -> LockWait:
+    if blocker.key is None or len(blocker.key) <= KEY_SHOWN_CHARS_MAX:
+        return blocker
+    return replace(blocker, key=clipped(blocker.key, KEY_SHOWN_CHARS_MAX))
+
+
+def _waiting(command: Command, blocker: LockWait) -> Reply:
+    return Reply(
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        Status.WORKING,
+        execution=command.execution,
+        lock=_shown(blocker),
+    )

@@ -1,0 +1,247 @@
+"""A service's part in a snapshot: a view of its state at one position of the log.
+
+The service may be ahead of the position, so it keeps an undo log of its recent batches. It may also
+be behind, so the view commits the steps that are decided, and rolls back all other holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
+from raytx.orchestrator.core.messages import Command, CommandBatch, Committing, Kind, Position
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.user_code import context_maker, describe_failure, is_app_error
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from raytx.actors.runtime.locks import LockRow, LockTable, Writes
+    from raytx.actors.runtime.operation import Operation
+    from raytx.actors.runtime.store import Store
+
+# How far the undo log reaches back
+UNDO_MS: Final = 2_000
+# A service stops keeping one after this time without a snapshot
+UNDO_IDLE_S: Final = 60.0
+# Each one costs a call of a handler, while transactions wait
+HOLDS_MAX: Final = 10_000
+
+
+class Before(NamedTuple):
+    """What one or more batches have changed, as it was before them; None for absent."""
+
+    values: Writes
+    # Only PREPARED rows
+    holds: dict[Key, Row | None]
+    locks: dict[Key, LockRow | None]
+
+
+class UndoLog:
+    """The state before each recent batch; used from the store's writer.
+
+    Attributes:
+        history: of the log's database, to which all stamps belong.
+        floor: the lowest position that it reaches back to.
+        stamp: of the running batch: the highest log sequence that any shard had reported.
+    """
+
+    def __init__(self, history: str, floor: int) -> None:
+        self.history, self.floor, self.stamp = history, floor, floor
+        self.is_valid = True
+        # Stamp and Unix ms of each batch; stamps never fall
+        self._batches: deque[tuple[int, int, Before]] = deque()
+
+    def add(self, before: Before, now_ms: int) -> None:
+        """Note a batch before it is written; if it then fails, the entry changes no view."""
+        if self.stamp > self.floor:
+            self._batches.append((self.stamp, now_ms, before))
+        while self._batches and abs(now_ms - self._batches[0][1]) > UNDO_MS:
+            self.floor = self._batches.popleft()[0]
+
+    def reaches(self, position: Position) -> bool:
+        return (
+            self.is_valid and position.history == self.history and position.sequence >= self.floor
+        )
+
+    def back_to(self, position: Position) -> Before:
+        """Undo the batches from the first one whose stamp is above the position."""
+        found = Before({}, {}, {})
+        for stamp, _, before in reversed(self._batches):
+            if stamp <= position.sequence:
+                break
+            found.values.update(before.values)
+            found.holds.update(before.holds)
+            found.locks.update(before.locks)
+        return found
+
+
+class Stamps:
+    """Follows the stamps of shards while there are snapshots; used from the event loop.
+
+    A service that takes part in no snapshots has no `undo`, and its batches pay nothing.
+    """
+
+    def __init__(
+        self, position: Callable[[], Awaitable[Position]], monotonic_s: Callable[[], float]
+    ) -> None:
+        self._position, self._monotonic_s = position, monotonic_s
+        self.undo: UndoLog | None = None
+        self.highest = 0
+        self._used_s = 0.0
+        self._starting = asyncio.Lock()
+        # While the log is asked for its position: the highest stamp of each history
+        self._heard: dict[str, int] | None = None
+
+    def note(self, batch: CommandBatch) -> None:
+        """Note the stamp of commands before they are queued."""
+        if self._heard is not None:
+            self._heard[batch.history] = max(self._heard.get(batch.history, 0), batch.stamp)
+        if self.undo is None:
+            return
+        if batch.history != self.undo.history or self._monotonic_s() - self._used_s > UNDO_IDLE_S:
+            self._stop()
+        else:
+            self.highest = max(self.highest, batch.stamp)
+
+    async def undo_for(self, position: Position) -> UndoLog | None:
+        """The undo log, started if need be; raises `IndefiniteError` if the log does not answer."""
+        self._used_s = self._monotonic_s()
+        async with self._starting:
+            if self.undo is None or self.undo.history != position.history:
+                await self._start()
+        return self.undo
+
+    async def _start(self) -> None:
+        """Start at the log's present position, which no stamp that arrived earlier is above."""
+        heard: dict[str, int] = {}
+        self._heard = heard
+        try:
+            now = await self._position()
+        finally:
+            self._heard = None
+        if self.undo is not None and self.undo.history == now.history:
+            return
+        self._stop()
+        # After a failover, sequence numbers recur, and which history is the later one is unknown
+        if heard.keys() <= {now.history}:
+            self.highest = max(now.sequence, heard.get(now.history, 0))
+            self.undo = UndoLog(now.history, self.highest)
+
+    def _stop(self) -> None:
+        if self.undo is not None:
+            # A snapshot that is queued may still refer to it
+            self.undo.is_valid, self.undo = False, None
+
+
+class View:
+    """The state at one position, on a scratch copy; it is valid until the next batch.
+
+    Raises:
+        DefiniteError: E_EXPIRED, take a new position; E_OVERLOADED.
+    """
+
+    def __init__(
+        self,
+        service: str,
+        operations: Mapping[str, Operation],
+        store: Store,
+        position: Position,
+        *,
+        locks: LockTable | None,
+        undo: UndoLog | None,
+    ) -> None:
+        if undo is None or not undo.reaches(position):
+            raise DefiniteError(
+                ErrorCode.EXPIRED, f"service {service!r} no longer has the state at this position"
+            )
+        self._service, self._operations = service, operations
+        self._committing = {one.transaction: one for one in position.committing}
+        before = undo.back_to(position)
+        self._scratch = BatchState(
+            store.value_for_query, store.sorted_keys, store.tables.key_length_max, store.scan
+        )
+        self._scratch.writes.update(before.values)
+        self._holds = [] if locks is not None else self._open_holds(store, before)
+        self._failure: DefiniteError | None = None
+        if locks is not None:
+            self._apply_lock_rows(locks, before)
+
+    def state(self) -> State:
+        """Finish the holds, once, and return the state; raises E_SERVICE_ERROR if that fails."""
+        if self._holds:
+            holds, self._holds = self._holds, []
+            # It stays if the query's time limit interrupts the handlers
+            self._failure = DefiniteError(
+                ErrorCode.SERVICE_ERROR,
+                f"service {self._service!r} took too long to commit or roll back its "
+                f"{len(holds)} open steps for a snapshot",
+            )
+            self._failure = self._finish_holds(holds)
+        if self._failure is not None:
+            raise self._failure
+        return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
+
+    def _open_holds(self, store: Store, before: Before) -> list[Row]:
+        """The steps that were prepared at the position, oldest first."""
+        keys = store.open_keys(limit=HOLDS_MAX + 1)
+        if len(keys) > HOLDS_MAX:
+            raise DefiniteError(
+                ErrorCode.OVERLOADED,
+                f"service {self._service!r} has more than {HOLDS_MAX} open steps, too many to "
+                "undo for a snapshot: use a plain query, or a SerializableService",
+            )
+        rows = {**store.load(keys), **before.holds}.values()
+        holds = [row for row in rows if row is not None and row.state is RowState.PREPARED]
+        return sorted(holds, key=lambda row: (row.prepared_ms, row.transaction, row.step))
+
+    def _apply_lock_rows(self, locks: LockTable, before: Before) -> None:
+        """Apply the writes of decided executions; all other lock rows have changed nothing."""
+        rows: dict[Key, LockRow | None] = {
+            (transaction, step): lock
+            for transaction in self._committing
+            for step, lock in locks.rows_of(transaction).items()
+        }
+        rows.update(before.locks)
+        for lock in sorted(filter(None, rows.values()), key=lambda lock: lock.position):
+            decided = self._committing.get(lock.row.transaction)
+            if decided is not None and decided.execution == lock.execution:
+                self._scratch.writes.update(lock.writes)
+
+    def _finish_holds(self, holds: list[Row]) -> DefiniteError | None:
+        """Roll back newest first, then commit oldest first; returns the first failure."""
+        commits = [(Kind.COMMIT, row) for row in holds if self._commits(row)]
+        rollbacks = [(Kind.ROLLBACK, row) for row in reversed(holds) if not self._commits(row)]
+        new_context = context_maker()
+        for kind, row in rollbacks + commits:
+            try:
+                new_context().run(self._finish, kind, row)
+            except BaseException as error:
+                if not is_app_error(error):
+                    raise
+                return DefiniteError(
+                    ErrorCode.SERVICE_ERROR,
+                    f"{kind.name.lower()}_{row.operation} failed on the open step {row.step!r} of "
+                    f"{row.transaction}, which a snapshot has to finish: {describe_failure(error)}",
+                )
+        return None
+
+    def _commits(self, row: Row) -> bool:
+        decided: Committing | None = self._committing.get(row.transaction)
+        return decided is not None and (decided.commits is None or row.step in decided.commits)
+
+    def _finish(self, kind: Kind, row: Row) -> None:
+        operation = self._operations.get(row.operation)
+        if operation is None or not operation.prepares:
+            raise LookupError("the service no longer has this operation: deploy one that has")
+        state = OperationState(self._scratch)
+        operation.finish(
+            Command(row.transaction, row.step, kind, 0, 0, row.operation),
+            state,
+            operation.read_stored_request(row.request),
+            operation.read_result(row.result),
+        )
+        state.merge()

@@ -1,0 +1,365 @@
+"""The rules of locking steps at one service, with the real store; without an actor."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
+from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
+from raytx.actors.runtime.fault_injection import FaultyService
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.state import QueryState
+from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.service import NotYet, Refused
+from raytx.actors.testing import ServiceBench
+from raytx.orchestrator.core.messages import Inquiry
+from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
+from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
+from unit.actors.scripted_services import (
+    NOW_MS,
+    Stack,
+    Vault,
+    brief,
+    commit,
+    prepare,
+    rollback,
+    txn,
+)
+
+
+class Rig:
+    def __init__(self, engine) -> None:
+        self.engine, self.service, self.retention = engine, Vault(), Retention()
+        self.open()
+
+    def open(self) -> None:
+        self.store = Store(self.engine.open_service())
+        self.runner = SerializableRunner("shelf", self.service.bound, self.store)
+
+    def restart(self) -> None:
+        self.store.close()
+        self.open()
+
+    def replies(self, *commands):
+        works = [Work(command, "shard") for command in commands]
+        outcomes = run_batch(self.runner, self.store, works, self.retention, NOW_MS)
+        assert all(one.reply.execution == one.work.command.execution for one in outcomes)
+        return [outcome.reply for outcome in outcomes]
+
+    def send(self, *commands):
+        return list(map(brief, self.replies(*commands)))
+
+    def seed(self, *lines) -> None:
+        assert self.send(prepare(0, *lines)) + self.send(commit(0)) == [(0, "yes"), (0, "ack")]
+
+    @property
+    def state(self) -> dict:
+        return dict(QueryState(self.store.value, self.store.sorted_keys))
+
+    def ledger(self, number: int) -> dict[str, str]:
+        with closing(self.engine.read_service()) as reader:
+            return {row.step: row.state for row in reader.rows(txn(number))}
+
+    def assert_nothing_held(self) -> None:
+        locks = self.runner.locks
+        assert (locks.holding, locks.waiting, locks.locked_keys) == (0, 0, 0)
+        assert self.store.lock_rows() == []
+
+
+@pytest.fixture
+def rig():
+    return Rig(MemoryEngine())
+
+
+@pytest.fixture(params=["memory", "sqlite", "postgres"])
+def any_rig(request):
+    if request.param == "postgres":
+        engine = PostgresEngine(request.getfixturevalue("postgres").url)
+    else:
+        engine = SqliteEngine() if request.param == "sqlite" else MemoryEngine()
+    made = Rig(engine)
+    yield made
+    made.store.close()
+    engine.close()
+
+
+def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
+    rig = any_rig
+    rig.seed("put a 1", "put b/1 2", "put gone 3")
+    assert rig.send(prepare(1, "add a 1", "del gone", step="z")) == [(1, "yes")]
+    assert rig.send(prepare(1, "add a 5", "put b/2 4", "scan b/", "get a")) == [
+        (1, "yes", {"b/1": 2, "b/2": 4}, 7)
+    ]
+    assert (rig.state, rig.ledger(1)) == ({"a": 1, "b/1": 2, "gone": 3}, {})
+    with closing(rig.engine.read_service()) as reader:
+        second, first = reader.locks(txn(1))
+        assert (list(reader.locks()), list(reader.locks(txn(2)))) == ([second, first], [])
+    assert (first.row.step, first.position, first.writes) == ("z", 0, ["a", "gone"])
+    assert first.locks == {"a": "exclusive", "gone": "exclusive", None: "insert"}
+    assert (second.row.state, second.execution, second.locks["b/1"]) == ("PREPARED", 1, "shared")
+    rig.restart()
+    assert rig.send(prepare(2, "get a")) == [(2, "waits", "a", 1)]
+    calls = rig.service.calls
+    assert rig.send(commit(1)) == [(1, "ack"), (2, "yes", 7)]
+    assert rig.service.calls == calls + 1
+    assert rig.send(commit(1, "z"), commit(1), rollback(2)) == [(1, "ack"), (1, "ack"), (2, "ack")]
+    rig.restart()
+    assert rig.state == {"a": 7, "b/1": 2, "b/2": 4}
+    assert (rig.ledger(1), rig.ledger(2)) == (
+        dict.fromkeys("sz", "COMMITTED"),
+        {"s": "ROLLED_BACK"},
+    )
+    rig.assert_nothing_held()
+
+
+@pytest.mark.parametrize(
+    ("held", "wanted", "key"),
+    [
+        ("get a", "get a", ""),
+        ("get a", "put a 2", "a"),
+        ("put a 2", "get a", "a"),
+        ("put a 2", "put a 3", "a"),
+        ("get absent", "put absent 1", "absent"),
+        ("put new 1", "put other 1", ""),
+        ("put new 1", "del a", ""),
+        ("put new 1", "len", None),
+        ("del a", "scan z", None),
+        ("len", "put new 1", None),
+        ("scan z", "del a", None),
+        ("len", "len", ""),
+        ("len", "put a 2", ""),
+        ("scan a", "put a 2", "a"),
+        ("put a 2", "scan a", "a"),
+    ],
+)
+def test_which_steps_conflict(rig, held, wanted, key) -> None:
+    rig.seed("put a 1")
+    first, second = rig.send(prepare(1, held), prepare(2, wanted))
+    assert first[:2] == (1, "yes")
+    assert second[:2] == (2, "yes") if key == "" else second == (2, "waits", key, 1)
+
+
+def test_a_step_that_scans_and_inserts_excludes_other_inserts(rig) -> None:
+    assert rig.send(prepare(1, "len", "put a 1"), prepare(2, "put b 1"))[1] == (2, "waits", None, 1)
+
+
+def test_reads_lock_exclusively_after_a_restart(rig) -> None:
+    replies = rig.send(prepare(1, "get a", exclusive=True), prepare(2, "get a"))
+    assert replies == [(1, "yes", None), (2, "waits", "a", 1)]
+
+
+@pytest.mark.parametrize(("line", "code"), [("need a", "MISSING"), ("del a", "E_SERVICE_ERROR")])
+def test_a_refusal_or_an_exception_waits_for_what_it_has_read(rig, line, code) -> None:
+    assert rig.send(prepare(1, "put a 1"), prepare(2, line))[1] == (2, "waits", "a", 1)
+    assert rig.send(commit(1)) == [(1, "ack"), (2, "yes")]
+    rig.send(rollback(2), prepare(3, "del a"), prepare(4, "put b 1", line))
+    assert rig.send(commit(3)) == [(3, "ack"), (4, code)]
+    assert (rig.state, rig.ledger(4)) == ({}, {})
+    rig.assert_nothing_held()
+
+
+def test_waiters_run_oldest_first_and_each_runs_twice(rig) -> None:
+    rig.seed("put a 0")
+    rig.send(*(prepare(number, "get a", "add a 1") for number in (3, 5, 1, 4, 2)))
+    for holder, then, seen in [(3, 1, 1), (1, 2, 2), (2, 4, 3), (4, 5, 4)]:
+        assert rig.send(commit(holder)) == [(holder, "ack"), (then, "yes", seen)]
+    assert rig.service.calls == 1 + 1 + 2 * 4
+
+
+def test_a_reader_does_not_pass_an_older_writer_but_a_holder_does(rig) -> None:
+    rig.seed("put a 1")
+    replies = rig.send(prepare(2, "get a"), prepare(3, "put a 3"), prepare(4, "get a"))
+    assert replies[1:] == [(3, "waits", "a", 2), (4, "waits", "a", 3)]
+    assert rig.send(prepare(1, "get a")) == [(1, "yes", 1)]
+    assert rig.send(prepare(2, "put a 2", step="t")) == [(2, "waits", "a", 1)]
+    assert rig.send(rollback(1)) == [(1, "ack"), (2, "yes")]
+    assert rig.send(rollback(3), commit(2)) == [(3, "ack"), (2, "ack"), (4, "yes", 2)]
+
+
+def test_a_retry_runs_no_handler_and_gets_the_vote(rig) -> None:
+    rig.send(prepare(1, "put a 1"), prepare(2, "get a"))
+    again = rig.send(prepare(1, "put a 1", attempt=2), prepare(2, "get a", attempt=2))
+    assert (again, rig.service.calls) == ([(1, "yes"), (2, "waits", "a", 1)], 2)
+    assert rig.send(prepare(1, "put a 2")) == [(1, "E_FINGERPRINT")]
+    assert rig.replies(commit(1))[1].attempt == 2
+    assert rig.send(prepare(1, "put a 1")) == [(1, "yes")]
+    assert rig.runner.locks.rows_of(txn(1)) == {}
+
+
+def test_only_younger_holders_are_wounded_and_all_are_asked_about(rig) -> None:
+    rig.send(prepare(1, "get a"), prepare(3, "get a", execution=7), prepare(4, "get b"))
+    rig.send(prepare(2, "put a 1"), prepare(5, "put a 1"))
+    wound = Inquiry(txn(3), "s", 1, 7, wound=True)
+    assert (rig.runner.new_wounds(), rig.runner.new_wounds()) == ([wound], [])
+    assert rig.runner.repeated_wounds() == [Inquiry(txn(1), "s", 1, 1, wound=False), wound]
+    assert rig.runner.waits(1) == [
+        {"transaction": txn(2), "step": "s", "key": "a", "holder": txn(1), "since_ms": NOW_MS}
+    ]
+
+
+def test_a_new_execution_does_not_see_the_writes_of_an_earlier_one(rig) -> None:
+    rig.send(prepare(1, "put a 1"), prepare(1, "put b 1", step="old"))
+    assert rig.send(prepare(1, "get a", "get b", "put c 1", execution=2)) == [
+        (1, "yes", None, None)
+    ]
+    assert rig.send(prepare(1, "put a 1")) == [(1, "E_LATE_PREPARE")]
+    assert rig.send(prepare(2, "get a"), prepare(3, "get b"))[0] == (2, "yes", None)
+    assert rig.send(commit(1, execution=2)) == [(1, "ack"), (3, "yes", None)]
+    assert (rig.state, rig.ledger(1)) == ({"c": 1}, {"s": "COMMITTED"})
+
+
+def test_a_restart_leaves_later_executions_alone_and_no_tombstone(rig) -> None:
+    rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"), prepare(2, "get a", step="t"))
+    assert rig.send(rollback(2, execution=1)) == [(2, "ack")]
+    assert (rig.runner.locks.holding, rig.runner.locks.waiting, rig.ledger(2)) == (1, 0, {})
+    rig.send(prepare(2, "put b 2", execution=2), prepare(2, "get a", step="t", execution=2))
+    assert rig.send(prepare(2, "get a", step="t")) == [(2, "E_LATE_PREPARE")]
+    assert rig.send(rollback(2, execution=1), commit(1))[2] == (2, "yes", 1)
+    assert rig.send(commit(2, execution=2), rollback(2, execution=1)) == [(2, "ack")] * 2
+    assert rig.state == {"a": 1, "b": 2}
+
+
+@pytest.mark.parametrize("final", [rollback(1), rollback(1, execution=0)])
+def test_a_final_rollback_refuses_late_prepares(rig, final) -> None:
+    rig.send(prepare(1, "put a 1", step="t", execution=5))
+    assert rig.send(final) == [(1, "ack")]
+    late = rig.send(
+        prepare(1, "put a 1", execution=6), prepare(1, "put a 1", step="t", execution=6)
+    )
+    assert late == [(1, "E_LATE_PREPARE")] * 2
+    rig.assert_nothing_held()
+
+
+def test_what_contradicts_the_ledger_changes_nothing(rig) -> None:
+    rig.send(prepare(1, "put a 1"))
+    assert rig.send(commit(1, execution=2), commit(1, "other")) == [(1, "E_VIOLATION")] * 2
+    assert rig.send(commit(1), rollback(1)) == [(1, "ack"), (1, "E_VIOLATION")]
+    assert (rig.state, rig.ledger(1)) == ({"a": 1}, {"s": "COMMITTED"})
+
+
+def test_the_answer_to_an_inquiry_drops_an_orphan_and_commits_the_decided_rows(rig) -> None:
+    rig.send(prepare(1, "put a 2", execution=2), prepare(1, "put b 1", step="orphan"))
+    assert rig.send(commit(1, "orphan", execution=2, attempt=0)) == [(1, "ack")]
+    assert (rig.state, rig.ledger(1)) == ({"a": 2}, {"s": "COMMITTED"})
+    rig.assert_nothing_held()
+
+
+@pytest.mark.parametrize("answer", [rollback(1), commit(1, execution=2, attempt=0)])
+def test_an_orphan_is_dropped_after_its_transaction_has_expired(rig, answer) -> None:
+    rig.send(prepare(1, "put a 1"))
+    rig.retention = Retention(NOW_MS + 2)
+    assert rig.send(answer, prepare(1, "put a 1")) == [(1, "ack"), (1, "E_EXPIRED")]
+    assert (rig.state, rig.ledger(1)) == ({}, {})
+    rig.assert_nothing_held()
+
+
+def test_the_waiter_of_a_fenced_shard_takes_no_lock(rig) -> None:
+    rig.send(prepare(1, "put a 1"), prepare(2, "put a 2"))
+    rig.send(prepare(3, "get a", epoch=2))
+    assert rig.send(replace(commit(1), epoch=2)) == [(1, "ack"), (2, "E_FENCED"), (3, "yes", 1)]
+
+
+def test_a_batch_that_runs_again_on_a_full_disk_counts_once(rig, monkeypatch) -> None:
+    rig.send(prepare(1, "add a 1"), prepare(2, "add a 1"), prepare(3, "put b 1"))
+    rig.send(prepare(4, "get b"))
+    tables = rig.store.tables
+
+    def full() -> None:
+        monkeypatch.delattr(tables, "commit")
+        raise StoreFullError("no room")
+
+    monkeypatch.setattr(tables, "commit", full)
+    monkeypatch.setattr(tables, "make_room", lambda _: True)
+    replies = rig.send(commit(1), prepare(5, "put c 1"))
+    assert replies == [(1, "ack"), (2, "E_DISK_FULL"), (5, "E_DISK_FULL")]
+    assert rig.send(commit(3)) == [(3, "ack"), (4, "yes", 1)]
+    assert rig.send(commit(4)) == [(4, "ack")]
+    assert rig.state == {"a": 1, "b": 1}
+    rig.assert_nothing_held()
+
+
+def test_a_step_that_is_too_large_is_refused_alone(rig) -> None:
+    most = [f"put k{number:05} 1" for number in range(LOCK_KEYS_MAX)]
+    rig.seed(*most)
+    rig.send(prepare(1, "put kz 1"))
+    rig.send(commit(1))
+    many, scanned, large, fine = rig.replies(
+        prepare(2, *most, "get more"),
+        prepare(3, "scan k"),
+        prepare(4, "put a 1", f"fill big {LOCK_ROW_BYTES_MAX}"),
+        prepare(5, "len"),
+    )
+    assert {many.code, scanned.code, large.code} == {ErrorCode.TOO_LARGE}
+    assert "transact_run used more than 10000 keys, among them 'k09999'" in many.message
+    assert "among them 'kz': give its scan a limit" in scanned.message
+    assert "state['big'] is the largest" in large.message
+    assert (brief(fine), rig.runner.locks.holding) == ((5, "yes", LOCK_KEYS_MAX + 1), 1)
+
+
+def test_a_damaged_lock_row_is_refused_and_audited() -> None:
+    with closing(SqliteEngine()) as engine:
+        rig = Rig(engine)
+        rig.send(prepare(1, "put a 1"))
+        tables = rig.store.tables
+        (row,) = tables.lock_rows()
+        tables.begin()
+        tables.write(ServiceChanges(locked=[(*row[:4], row[4][:-1] + b"\2", row[5])]))
+        tables.commit()
+        with closing(engine.read_service()) as reader:
+            assert f"lock row of {txn(1)} s is damaged" in reader.audit().violations[0]
+        with pytest.raises(DefiniteError, match=f"lock row of {txn(1)} s is damaged"):
+            rig.restart()
+        rig.store.close()
+
+
+def test_a_service_changes_its_kind_only_without_open_steps(rig) -> None:
+    rig.send(prepare(1, "put a 1"))
+    with pytest.raises(DefiniteError, match=f"now a Service, but step 's' of transaction {txn(1)}"):
+        BatchRunner("shelf", Stack().bound, rig.store).check_kind()
+    rig.send(commit(1))
+    rig.runner = BatchRunner("shelf", Stack().bound, rig.store)
+    rig.runner.check_kind()
+    rig.send(commit(1), prepare(2, "x", execution=0))
+    with pytest.raises(DefiniteError, match=r"now a SerializableService.*as a Service again"):
+        SerializableRunner("shelf", rig.service.bound, rig.store).check_kind()
+    rig.send(commit(2, execution=0))
+    rig.restart()
+    rig.runner.check_kind()
+    assert rig.send(prepare(3, "get a", "get done")) == [(3, "yes", 1, ["x"])]
+
+
+async def test_simulated_latency_comes_before_the_locks(rig) -> None:
+    bound = FaultyService(rig.service.bound, FaultSettings(latency_ms=1), 1).bound
+    runner, step = SerializableRunner("shelf", bound, rig.store), prepare(1, "put a 1")
+    assert runner.run([Work(step, "shard")], Retention(), NOW_MS)[0].reply is None
+    answer = await bound["run"].call_external(step, None)
+    assert brief(runner.run([Work(step, "shard", answer)], Retention(), NOW_MS)[0].reply) == (
+        1,
+        "yes",
+    )
+
+
+def test_the_bench_buffers_writes_and_names_the_holder_of_a_lock() -> None:
+    bench = ServiceBench(Vault())
+    bench.state["a"] = 1
+    assert bench.prepare("t1", "run", {"lines": ["add a 1", "get a"]}).values == [2]
+    assert bench.query("run", {"lines": ["scan a"]}).values == [{"a": 1}]
+    waits = bench.done("t2", "run", {"lines": ["get a", "need b"]})
+    assert waits == NotYet("waits for a lock on 'a', which t1 holds")
+    bench.commit("t1", "run")
+    assert bench.done("t2", "run", {"lines": ["put c 1", "need b"]}) == Refused("MISSING")
+    bench.prepare("t3", "run", {"lines": ["del a"]})
+    assert "the set of keys" in bench.prepare("t4", "run", {"lines": ["len"]}).reason
+    bench.rollback("t3", "run")
+    assert dict(bench.state) == {"a": 2}
+    states = {transaction: row.state for (transaction, _), row in bench.rows.items()}
+    assert states == {"t1": "COMMITTED", "t3": "ROLLED_BACK"}
+    with pytest.raises(KeyError, match="run of t3 is ROLLED_BACK"):
+        bench.commit("t3", "run")
+    with pytest.raises(DefiniteError, match=r"state\['big'\] is the largest"):
+        bench.prepare("t5", "run", {"lines": [f"fill big {LOCK_ROW_BYTES_MAX}"]})
