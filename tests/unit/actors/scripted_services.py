@@ -41,8 +41,8 @@ def run_script(state: State, script: Script) -> Seen | Refused:
                 del state[key]
             case ["need", key] if key not in state:
                 return Refused("MISSING")
-            case ["scan", prefix]:
-                seen.append(dict(state.scan(prefix)))
+            case ["scan", *prefix]:
+                seen.append(dict(state.scan(*prefix)))
             case ["len"]:
                 seen.append(len(state))
     return Seen(values=seen)

@@ -1,0 +1,336 @@
+"""The service actor without Ray: wounds, inquiries about locks, snapshots, and sleeping flows."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raytx.actors.runtime import actor as actor_module
+from raytx.actors.runtime import views
+from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
+from raytx.actors.runtime.query import bind_queries
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.core.messages import (
+    CommandBatch,
+    Committing,
+    Position,
+    QueryBatch,
+    QueryReplyBatch,
+    QueryRequest,
+    ReplyBatch,
+)
+from raytx.orchestrator.core.records import encode
+from raytx.orchestrator.core.saga import decode_plain, encode_plain
+from raytx.orchestrator.core.settings import make_settings
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from unit.actors.scripted_services import (
+    NOW_MS,
+    Script,
+    Seen,
+    Stack,
+    Vault,
+    brief,
+    commit,
+    prepare,
+    rollback,
+    txn,
+)
+
+
+class Rig(ServiceProcess):
+    """A service's process in memory; it also stands for the log and the shards."""
+
+    def __init__(self, service) -> None:
+        super().__init__()
+        self.service, self.journal, self.now_ms, self.skipped_s = (
+            service,
+            Journal("shelf"),
+            NOW_MS,
+            0,
+        )
+        self.log: Position | None = Position(0, "", [])
+        self.decisions, self.sleeping, self.stamp = {}, set(), 0
+        self.routine, self.overdue = [], []
+        self.wall_ms = lambda: self.now_ms
+        self.monotonic_s = lambda: asyncio.get_running_loop().time() + self.skipped_s
+        self.actor = None
+
+    async def start(self, in_doubt_after_ms: int = 60_000) -> Rig:
+        if self.actor is not None:
+            await self.actor.close()
+        settings = make_settings(in_doubt_after_ms=in_doubt_after_ms).pack()
+        self.actor = ServiceActor(
+            ParticipantSpec("shelf", "", "", "t", "run", settings), self, self
+        )
+        await self.actor._opened.wait()
+        return self
+
+    def configure_logging(self, *_) -> None: ...
+
+    def open_quarantine(self, *_) -> None: ...
+
+    def load_operations(self, _):
+        return self.service.bound
+
+    def load_queries(self, _):
+        return bind_queries(self.service)
+
+    def open_store(self, _):
+        return Store(MemoryServiceTables(self.journal))
+
+    async def register(self, *_):
+        return ""
+
+    async def position(self):
+        if self.log is None:
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "no log")
+        return self.log
+
+    async def ask(self, inquiries):
+        self.overdue += inquiries
+        return self._answer(inquiries)
+
+    async def ask_holders(self, inquiries):
+        self.routine += inquiries
+        return self._answer(inquiries)
+
+    def _answer(self, inquiries):
+        asked = [inquiry.transaction for inquiry in inquiries]
+        commands = [self.decisions[one] for one in asked if one in self.decisions]
+        asleep = [one for one in asked if one in self.sleeping]
+        return [CommandBatch(1, "", "", commands, stamp=self.stamp, asleep=asleep)]
+
+    async def send(self, *commands, **more):
+        answer = await self.actor.exchange(
+            encode(CommandBatch(1, "s", "a", list(commands), **more))
+        )
+        return list(map(brief, msgspec.msgpack.decode(answer, type=ReplyBatch).replies))
+
+    async def read(self, sequence, *lines, committing=(), history=""):
+        """What a snapshot sees, or the code of its error."""
+        reply = await self.reply(Position(sequence, history, list(committing)), *lines)
+        return reply.code or decode_plain(reply.answer)["values"]
+
+    async def reply(self, position, *lines):
+        queries = [QueryRequest(1, "run", encode_plain({"lines": lines}))]
+        answer = await self.actor.query(encode(QueryBatch(1, queries, position)))
+        return msgspec.msgpack.decode(answer, type=QueryReplyBatch).replies[0]
+
+    async def status(self):
+        return msgspec.msgpack.decode(await self.actor.status())
+
+    async def metric(self, name):
+        return (await self.status())["figures"]["metrics"][name][0]["value"]
+
+
+@pytest.fixture
+async def start():
+    made = []
+
+    def make(service, **settings):
+        made.append(Rig(service))
+        return made[-1].start(**settings)
+
+    yield make
+    for rig in made:
+        await rig.actor.close()
+
+
+@pytest.fixture
+def events(monkeypatch):
+    found = []
+    monkeypatch.setattr(actor_module, "log_event", lambda name, **_: found.append(name))
+    return found
+
+
+async def until(condition) -> None:
+    async with asyncio.timeout(10):
+        while not condition():
+            await asyncio.sleep(0.002)
+
+
+def hold(number: int, name: str, step: str = "s"):
+    return prepare(number, name, step=step, execution=0)
+
+
+async def test_a_wound_is_repeated_until_the_holder_gives_way(start, events) -> None:
+    rig = await start(Vault())
+    assert (await rig.send(prepare(2, "put a 2"), prepare(1, "get a")))[1] == (1, "waits", "a", 2)
+    await until(lambda: len(rig.routine) >= 2)
+    assert {(one.transaction, one.execution, one.wound) for one in rig.routine} == {
+        (txn(2), 1, True)
+    }
+    wait = {"transaction": txn(1), "step": "s", "key": "a", "holder": txn(2), "since_ms": NOW_MS}
+    assert (await rig.status())["lock_waits"] == [wait]
+    for number, waits in [(1, [wait]), (2, [wait]), (3, [])]:
+        assert msgspec.msgpack.decode(await rig.actor.lock_waits(txn(number).encode())) == waits
+    assert [await rig.metric(name) for name in ("lock_holders", "lock_waiters")] == [1, 1]
+    rig.decisions[txn(2)] = rollback(2, execution=1)
+    await until(lambda: not rig.actor._runner.locks.waiting)
+    assert await rig.send() == [(1, "yes", None)]
+    assert ((await rig.status())["lock_waits"], rig.overdue, events) == ([], [], ["serving"])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_an_inquiry_removes_an_orphan_that_nobody_waits_for(start, restarts) -> None:
+    rig = await start(Vault(), in_doubt_after_ms=100)
+    await rig.send(prepare(1, "put a 1", execution=2))
+    # Neither an earlier execution's rollback nor "asleep" ends the tracking of a lock row
+    assert await rig.send(rollback(1, execution=1)) == [(1, "ack")]
+    rig.sleeping.add(txn(1))
+    if restarts:
+        await rig.start(in_doubt_after_ms=100)
+    await until(lambda: rig.overdue)
+    assert (rig.overdue[0].execution, rig.overdue[0].wound) == (2, False)
+    rig.decisions[txn(1)] = rollback(1)
+    await until(lambda: not rig.actor._in_doubt)
+    assert list(rig.service.local_reader(rig.journal).locks()) == []
+
+
+async def test_a_service_of_another_kind_does_not_serve_open_steps(start) -> None:
+    rig = await start(Vault())
+    await rig.send(prepare(1, "put a 1"))
+    rig.service = Stack()
+    status = await (await rig.start()).status()
+    assert status["state"] == "refused"
+    assert "deploy it as a SerializableService again" in status["detail"]
+    rig.service = Vault()
+    assert await (await rig.start()).send(commit(1)) == [(1, "ack")]
+
+
+async def test_a_view_commits_the_decided_steps_and_rolls_back_the_others(start) -> None:
+    rig = await start(Stack())
+    await rig.send(hold(1, "a"), hold(2, "b"), hold(2, "abandoned", "t"), hold(3, "undecided"))
+    decided = [Committing(txn(2), commits=["s"]), Committing(txn(1))]
+    assert await rig.read(0, "get held", "get done", committing=decided) == [[], ["a", "b"]]
+    assert await rig.read(0, "scan", "len") == [{"held": []}, 1]
+    assert await rig.read(0, "need done") == "MISSING"
+    assert await rig.read(0, "put a 1") == ErrorCode.SERVICE_ERROR
+    plain = await rig.reply(None, "scan")
+    assert decode_plain(plain.answer)["values"] == [{"held": ["a", "b", "abandoned", "undecided"]}]
+
+
+async def test_a_view_applies_only_the_lock_rows_of_the_decided_execution(start) -> None:
+    rig = await start(Vault())
+    await rig.send(prepare(1, "put old 1", step="old"), prepare(2, "put undecided 1"))
+    await rig.send(prepare(1, "put a 1", step="z", execution=2))
+    await rig.send(prepare(1, "add a 1", execution=2))
+    decided = [Committing(txn(1), 2)]
+    assert await rig.read(0, "scan", committing=decided) == [{"a": 2}]
+    await rig.send(commit(1, execution=2), commit(2), stamp=1)
+    assert await rig.read(0, "scan", committing=decided) == [{"a": 2}]
+    assert await rig.read(0, "scan", "len") == [{}, 0]
+    assert await rig.read(1, "scan") == [{"a": 2, "undecided": 1}]
+
+
+async def test_a_service_that_is_ahead_goes_back(start) -> None:
+    rig = await start(Stack(), in_doubt_after_ms=100)
+    await rig.read(0)
+    await rig.send(hold(1, "a"), hold(2, "b"), stamp=1)
+    await rig.send(commit(1, execution=0), hold(3, "c"), stamp=2)
+    # A lower stamp of another shard, then the answer to an inquiry
+    await rig.send(hold(4, "d"), stamp=1)
+    rig.stamp, rig.decisions = 3, {txn(2): commit(2, execution=0, attempt=0)}
+    await until(lambda: txn(2) not in {key[0] for key in rig.actor._store.open_keys()})
+    seen = [await rig.read(sequence, "get held", "get done") for sequence in range(4)]
+    assert seen == [[None, None], [[], None], [[], ["a"]], [[], ["a", "b"]]]
+    assert await rig.read(1, "get done", committing=[Committing(txn(2))]) == [["b"]]
+
+
+async def test_a_position_that_the_undo_log_does_not_reach_is_refused(start) -> None:
+    rig = await start(Vault())
+    await rig.send(prepare(1, "put a 1"))
+    await rig.send(commit(1), stamp=5)
+    assert rig.actor._runner.undo is None
+    rig.log = Position(5, "", [])
+    assert [await rig.read(n, "get a") for n in (4, 5)] == [ErrorCode.EXPIRED, [1]]
+    await rig.send(prepare(2, "put a 2"), stamp=6)
+    rig.now_ms += views.UNDO_MS + 1
+    await rig.send(commit(2), stamp=7)
+    assert [await rig.read(n, "get a") for n in (5, 6, 7)] == [ErrorCode.EXPIRED, [1], [2]]
+    rig.log = Position(7, "", [])
+    await rig.start()
+    assert [await rig.read(n, "get a") for n in (6, 7)] == [ErrorCode.EXPIRED, [2]]
+    rig.skipped_s, rig.log = views.UNDO_IDLE_S + 1, Position(8, "", [])
+    await rig.send(prepare(3, "put a 3"), stamp=8)
+    assert rig.actor._runner.undo is None
+    assert [await rig.read(n, "get a") for n in (7, 8)] == [ErrorCode.EXPIRED, [2]]
+
+
+@pytest.mark.parametrize(("history", "seen"), [("", [1]), ("later", ErrorCode.EXPIRED)])
+async def test_stamps_count_while_the_log_is_asked_for_its_position(start, history, seen) -> None:
+    rig = await start(Vault())
+    await rig.send(prepare(1, "put a 1"))
+
+    async def overtaken():
+        await rig.send(commit(1), stamp=1, history=history)
+        return Position(0, "", [])
+
+    rig.position = overtaken
+    assert [await rig.read(n, "get a") for n in (0, 1)] == [ErrorCode.EXPIRED, seen]
+
+
+async def test_a_failover_invalidates_positions(start) -> None:
+    rig = await start(Vault())
+    rig.log = Position(9, "old", [])
+    assert await rig.read(9, "get a", history="old") == [None]
+    rig.log = Position(4, "new", [])
+    await rig.send(prepare(1, "put a 1"), stamp=3, history="new")
+    await rig.send(commit(1), stamp=4, history="new")
+    for _ in range(2):
+        assert await rig.read(9, "get a", history="old") == ErrorCode.EXPIRED
+        assert await rig.read(4, "get a", history="new") == [1]
+    rig.log = None
+    assert await rig.read(4, "get a", history="newer") == ErrorCode.NOT_READY
+
+
+async def test_a_view_that_cannot_be_built_says_why(start, monkeypatch) -> None:
+    class Calling(Stack):
+        async def ask_run(self, request: Script) -> int: ...
+
+        def prepare_run(self, state, request: Script, answer: int) -> Seen: ...
+
+    refused = await (await start(Calling())).reply(Position(0, "", []))
+    assert refused.code == ErrorCode.INVALID_INPUT
+    assert "cannot be part of a snapshot: its operation 'run' makes external" in refused.message
+    rig = await start(Stack())
+    await rig.send(hold(1, "a"), hold(2, "broken"))
+    failed = await rig.reply(Position(0, "", []))
+    assert f"rollback_run failed on the open step 's' of {txn(2)}" in failed.message
+    assert (failed.code, "it cannot be undone" in failed.message) == (ErrorCode.SERVICE_ERROR, True)
+    monkeypatch.setattr(views, "HOLDS_MAX", 1)
+    assert await rig.read(0) == ErrorCode.OVERLOADED
+
+
+async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, events) -> None:
+    rig = await start(Stack(), in_doubt_after_ms=100)
+    rig.sleeping.add(txn(1))
+    await rig.send(hold(1, "a"))
+    await until(lambda: not rig.actor._in_doubt and not rig.actor._store._prepared)
+    assert (await rig.metric("held"), await rig.metric("in_doubt"), events) == (0, 0, ["serving"])
+    assert (len(rig.overdue), len(rig.actor._runner._prepared)) == (1, 0)
+    assert await rig.send(commit(1, execution=0)) == [(1, "ack")]
+    assert await rig.read(0, "get done") == [["a"]]
+
+
+async def test_open_steps_are_read_in_pages_and_none_is_missed(start, monkeypatch) -> None:
+    limits = {"RECOVERED_MAX": 2, "INQUIRIES_MAX": 3, "OVERDUE_MAX": 3}
+    for name, value in (limits | {"SWEEP_PAUSE_S": 0, "SWEEP_AGAIN_S": 0.01}).items():
+        monkeypatch.setattr(actor_module, name, value)
+    rig = await start(Stack())
+    await rig.send(*(hold(number, str(number)) for number in range(30)))
+    await rig.start(in_doubt_after_ms=100)
+    assert len(rig.actor._in_doubt) == 2
+    # The shards know nothing during the first pass, and then all but one flow sleeps
+    await until(lambda: txn(29) in {inquiry.transaction for inquiry in rig.routine})
+    assert len(rig.actor._in_doubt) == 5
+    rig.sleeping = {txn(number) for number in range(30) if number != 20}
+    rig.decisions = {txn(20): replace(rollback(20), attempt=0, execution=0)}
+    await until(lambda: len(rig.actor._store.open_keys()) == 29 and not rig.actor._in_doubt)
+    assert (txn(20), "s") not in rig.actor._store.open_keys()
