@@ -22,23 +22,18 @@ from raytx.orchestrator.core.ids import PARTITIONS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import may_pass
+from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
 from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
     from raytx.orchestrator.storage.postgres.connection import Connection
-    from raytx.orchestrator.storage.postgres.schema import StoreEntry
     from raytx.orchestrator.storage.tables import Sql
 
-_TABLES: Final = "'histories'::regclass::oid"
-# The server process and the tables that answer
-ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {_TABLES}"
 # A restart keeps it; a promotion and a restored dump change it
 _LINEAGE: Final = (
     "(SELECT system_identifier FROM pg_control_system()) || '/' || "
-    f"left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || {_TABLES}"
+    f"left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || {TABLES_ID}"
 )
-# NULL until a history has begun with them
-PRESENT: Final = f"(SELECT max(floor) FROM histories WHERE origin = {ORIGIN})"
 # Epochs that were lost are unknown. They rise by less than one a second, so the clock is above
 # them; the margin is for bursts, and for a clock that is behind.
 _MARGIN: Final = 64

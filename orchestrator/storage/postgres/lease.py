@@ -18,8 +18,7 @@ import msgspec
 
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord, of_copy
-from raytx.orchestrator.storage.postgres.histories import ORIGIN
-from raytx.orchestrator.storage.postgres.schema import read_catalog
+from raytx.orchestrator.storage.postgres.schema import ORIGIN, read_catalog
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 

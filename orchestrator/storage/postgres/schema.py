@@ -16,7 +16,6 @@ import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.connection import Connection, damaged
-from raytx.orchestrator.storage.postgres.histories import PRESENT
 from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
 
 if TYPE_CHECKING:
@@ -28,6 +27,12 @@ SERVER_VERSION_MIN: Final = 14
 LATE_MS: Final = 3_600_000
 # The SQLSTATE of a claim that is refused
 NOT_OWNER: Final = "RX001"
+# SQL expressions for `histories.py`. The first changes when the tables are restored from a dump.
+TABLES_ID: Final = "'histories'::regclass::oid"
+# Identifies the server process and the tables that answer
+ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {TABLES_ID}"
+# The current history; NULL until one has begun for this origin
+PRESENT: Final = f"(SELECT max(floor) FROM histories WHERE origin = {ORIGIN})"
 _CREATED: Final = re.compile(r"CREATE TABLE (\w+)")
 
 # Ids and keys are sorted by their bytes, as in Python and SQLite

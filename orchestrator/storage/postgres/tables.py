@@ -31,14 +31,19 @@ from raytx.orchestrator.storage.postgres.connection import (
 )
 from raytx.orchestrator.storage.postgres.days import Rewrites, create_day
 from raytx.orchestrator.storage.postgres.histories import (
-    ORIGIN,
-    PRESENT,
     enter_history,
     replaced_tables,
     report_loss,
 )
 from raytx.orchestrator.storage.postgres.migrations import migrate
-from raytx.orchestrator.storage.postgres.schema import NOT_OWNER, find_store, read_meta, table_names
+from raytx.orchestrator.storage.postgres.schema import (
+    NOT_OWNER,
+    ORIGIN,
+    PRESENT,
+    find_store,
+    read_meta,
+    table_names,
+)
 from raytx.orchestrator.storage.postgres.turn_function import Statement, TurnFunction
 from raytx.orchestrator.storage.tables import (
     Columns,
