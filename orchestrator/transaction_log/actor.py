@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
@@ -27,8 +28,8 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
-from raytx.orchestrator.transaction_log.metrics import log_metrics
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 
@@ -305,15 +306,39 @@ class TransactionLog(Actor):
         return self._store.tables.waiting_for if self._state == "serving" else ""
 
     def _metrics(self) -> dict[str, Any]:
-        serving = self._state == "serving"
-        return log_metrics(
-            self._endpoint.refused,
-            self._since_ms,
-            place_at(self._spec.data_dir),
-            self._store if serving else None,
-            self._writer if serving else None,
-            losses=[one for one in self._losses if one.is_recent(self._process.wall_ms())],
-        )
+        metrics = MetricsSnapshot(self._since_ms)
+        metrics.value("serving", int(self._state == "serving"))
+        metrics.refused(self._endpoint.refused)
+        if self._state == "serving":
+            self._add_log_metrics(metrics)
+            self._add_storage_metrics(metrics)
+        return metrics.plain()
+
+    def _add_log_metrics(self, metrics: MetricsSnapshot) -> None:
+        store, writer = self._store, self._writer
+        metrics.value("restarts", store.tables.restarts)
+        metrics.value("epoch", store.tables.epoch)
+        metrics.value("log_open", store.open_count)
+        metrics.value("log_queue", writer.waiting)
+        metrics.value("log_appends", writer.appended)
+        metrics.value("log_records", writer.records.sum)
+        metrics.histogram("log_commit_records", writer.records)
+        metrics.histogram("commit_ms", store.tables.commit_ms)
+        parked = store.parked_codes()
+        metrics.value("parked", len(parked))
+        for code, count in Counter(code for codes in parked for code in codes).items():
+            metrics.value("parked_steps", count, code=code)
+
+    def _add_storage_metrics(self, metrics: MetricsSnapshot) -> None:
+        tables, path = self._store.tables, place_at(self._spec.data_dir).path
+        metrics.value("database_bytes", tables.size_bytes)
+        if tables.is_remote:
+            losses = [one for one in self._losses if one.is_recent(self._process.wall_ms())]
+            metrics.value("database_away", int(bool(tables.waiting_for)))
+            metrics.value("database_losses", len(losses))
+            metrics.value("lost_decisions", sum(one.decisions for one in losses))
+        metrics.value("log_files_bytes", directory_bytes(path / "logs"))
+        metrics.value("disk_free_bytes", free_bytes(path))
 
     async def _serving(self) -> LogWriter:
         await self._opened.wait()

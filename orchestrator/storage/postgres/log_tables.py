@@ -20,8 +20,8 @@ from raytx.orchestrator.storage.postgres.days import (
 )
 from raytx.orchestrator.storage.postgres.histories import floor_of_last_loss
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
-from raytx.orchestrator.storage.postgres.tables import PostgresTables
-from raytx.orchestrator.storage.postgres.turn_function import (
+from raytx.orchestrator.storage.postgres.tables import (
+    PostgresTables,
     Statement,
     delete,
     insert,

@@ -10,8 +10,8 @@ from typing import ClassVar
 from raytx.orchestrator.storage.postgres.connection import Connection
 from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
 from raytx.orchestrator.storage.postgres.schema import write_meta
-from raytx.orchestrator.storage.postgres.tables import PostgresTables
-from raytx.orchestrator.storage.postgres.turn_function import (
+from raytx.orchestrator.storage.postgres.tables import (
+    PostgresTables,
     Statement,
     delete,
     insert,
