@@ -342,14 +342,17 @@ def _connect(
 ) -> Head:
     if address:
         return join(address, None)
-    classes = (service.actor_class() for service in app.services)
-    modules = [__name__, record.app.partition(":")[0], *(found.__module__ for found in classes)]
-    # The fork server imports these once for all workers
-    preload = [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
-    entries = [*code_path(), *record.app_path]
+    entries, preload = [*code_path(), *record.app_path], _modules(app, record.app)
     return open_head(
         place.token_path, entries, dashboard=dashboard, preload=preload, app_path=record.app
     )
+
+
+def _modules(app: App, app_path: str) -> list[str]:
+    """Return the modules of raytx that the fork server imports once for all workers."""
+    classes = (service.actor_class() for service in app.services)
+    modules = [__name__, app_path.partition(":")[0], *(found.__module__ for found in classes)]
+    return [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
 
 
 def new_record(
