@@ -54,6 +54,7 @@ GUARANTEES = {
     "A": "all or nothing",
     "C": "the services' audits pass",
     "D": "one durable decision",
+    "E": "no retry or timeout without a fault",
     "F": "superseded shards get no answer",
     "H": "nothing stays held",
     "K": "callers get the true outcome",

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from seeded import (
+    bugs_of_actors,
     bugs_of_coordinator,
     bugs_of_log,
     bugs_of_operator,
@@ -33,6 +34,7 @@ BUGS: Final[tuple[Bug, ...]] = (
     *bugs_of_log.LOG,
     *bugs_of_log.REAL_LOG,
     *bugs_of_operator.REAL_LOG_OPERATOR,
+    *bugs_of_actors.ACTORS,
 )
 # By name of the bug: one that catches it
 SEEDS: Final = Path(__file__).with_name("seeds.json")

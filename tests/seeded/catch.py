@@ -15,9 +15,10 @@ from raytx.orchestrator.testing import Options, Scenario, Simulator, Workload, g
 from seeded.patching import Bug
 from seeded.trips import app as trips
 from simulation.checkout import app as checkout
+from simulation.shop_with_providers import strict_shop
 
 LOG_SEEDS_MAX = 50
-SCHEDULES = ("order", "trip", "purchase")
+SCHEDULES = ("order", "trip", "purchase", "providers")
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,8 @@ def simulator(workload: str) -> Simulator:
     """The simulator of a workload; the unchanged product creates its seed data."""
     if workload == "trip":
         return Simulator(Workload(trips, "trip"))
+    if workload == "providers":
+        return Simulator(Workload(strict_shop(), "place_order"))
     if workload == "purchase":
         return Simulator(Workload(checkout, "buy"))
     return Simulator(Workload(load_app("actors.orders:app"), "place_order"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from raytx.orchestrator.client.connection import Connection, Request
 from raytx.orchestrator.client.handle import Handle
@@ -12,6 +13,7 @@ from raytx.orchestrator.core.messages import (
     ActKind,
     ActRequest,
     CancelRequest,
+    LookupRequest,
     OutcomeMessage,
     OutcomeStatus,
     SubmitRequest,
@@ -40,7 +42,19 @@ class SimulatedClient(SimulatedProcess):
             lambda shard: Ports(self)(shard_actor(shard), "exchange"),
             loop=self.loop,
             name=self.name,
+            waiting_max=self._waiting_max,
         )
+
+    @property
+    def _waiting_max(self) -> int:
+        return self.cluster.shards * self.cluster.options.open_max
+
+    def follow(self) -> None:
+        """Follow the deployment to its new run, as after a reload."""
+        self.loop.run(self.connection.move, self.cluster.shards, self._waiting_max)
+
+    def drain(self, lease_ms: int) -> None:
+        self.loop.run(self.loop.create_task, self._call_shards("drain", lease_ms))
 
     def dying(self, _when: str) -> None:
         if self.waiting:
@@ -53,6 +67,9 @@ class SimulatedClient(SimulatedProcess):
     def cancel(self, key: str) -> None:
         self._begin(lambda number: CancelRequest(number, key))
 
+    def look_up(self, key: str) -> None:
+        self._begin(lambda number: LookupRequest(number, key))
+
     def act(self, kind: ActKind, transaction: str, step: str, who: str, reason: str) -> None:
         at_ms = self.wall_ms()
         self._begin(lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step))
@@ -63,17 +80,23 @@ class SimulatedClient(SimulatedProcess):
 
     async def _pause(self, act: Act) -> None:
         await call_until_answered(partial(self.call, "log", "pause", encode(act)), ASK_AGAIN_S)
+        # A shard that misses this learns it with its next append
+        await self._call_shards("learn", b"")
+
+    async def _call_shards(self, method: str, payload: Any) -> None:
         for shard in range(self.cluster.shards):
-            # A shard that misses this learns it with its next append
             with suppress(IndefiniteError):
-                await self.call(shard_actor(shard), "learn", b"")
+                await self.call(shard_actor(shard), method, payload)
 
     def _begin(self, make: Callable[[int], Request]) -> None:
         self.waiting += 1
+        if self.cluster.calm is not None:
+            self.cluster.calm.asked()
         self.loop.run(self._ask, make)
 
     def _ask(self, make: Callable[[int], Request]) -> None:
-        handle = self.connection.request("", make, lambda handle: handle)
+        wait_ms = self.cluster.options.wait_ms
+        handle = self.connection.request("", make, lambda handle: handle, wait_ms=wait_ms)
         # On the loop, since a handle swallows the errors of its callbacks
         handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
 
@@ -87,9 +110,11 @@ class SimulatedClient(SimulatedProcess):
             self.loop.call_later(ASK_AGAIN_S, self._ask, make)
             return
         self.waiting -= 1
+        if self.cluster.calm is not None:
+            self.cluster.calm.answered()
         if isinstance(request, SubmitRequest):
             self.cluster.record_answer(Answer(request.key, request.input, message, cancel=False))
-        elif isinstance(request, CancelRequest):
+        elif isinstance(request, CancelRequest | LookupRequest):
             self.cluster.record_answer(Answer(request.key, b"", message, cancel=True))
 
 

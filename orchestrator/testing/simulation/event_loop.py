@@ -121,7 +121,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         """Call a function after so many simulated seconds."""
         handle = _Handle(callback, args, context)
         # Times are sums of floats, so that a whole number of ms may come out as a little more
-        delay_ms = max(ceil(delay * 1_000 - 1e-3), 0)
+        delay_ms = max(ceil(delay * 1_000 - 1e-3), int(delay > 0))
         handle.at_s = self.time() + delay
         self.process.after(delay_ms, lambda: self._due(handle))
         return handle

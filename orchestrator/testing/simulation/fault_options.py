@@ -6,6 +6,8 @@ from dataclasses import asdict, dataclass, replace
 
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 
+OPEN_MAX = 4_096
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
@@ -48,6 +50,12 @@ class Options:
         acts: number of operator actions at random times: retry, cancel, resolve, pause.
         resolve: probability that an operator resolves a step that was parked.
         breaker_failures: transactions that fail until a service's circuit breaker opens; 0 = none.
+        attempts_max: every step is given up or parked after so many attempts; 0 = as its saga says.
+        open_max: open transactions that a shard admits.
+        wait_ms: how long a submit waits in the client while its shard is full.
+        lookup: probability that callers ask for the outcome of a transaction by its key.
+        reloads: how often the deployment is drained and restarted while its client lives on.
+        calm: transactions that run after all faults have ended; they must need no retry or timeout.
     """
 
     shards: int = 1
@@ -84,6 +92,12 @@ class Options:
     acts: int = 0
     resolve: float = 0.0
     breaker_failures: int = 0
+    attempts_max: int = 0
+    open_max: int = OPEN_MAX
+    wait_ms: int = 0
+    lookup: float = 0.0
+    reloads: int = 0
+    calm: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -105,6 +119,7 @@ _FAULTS = (
     "cuts",
     "deployments",
     "clock_jump_ms",
+    "reloads",
 )
 
 
@@ -157,5 +172,12 @@ def draw(rng: SeededRandom) -> Options:
         acts=number("acts", 0, 0, 0, 0, 0, 1, 4),
         resolve=maybe("resolve", 0.25, 0.5, 1.0),
         breaker_failures=number("breaker", 0, 0, 1, 1, 2),
+        attempts_max=number("attempts", 0, 0, 0, 0, 1, 2),
+        lookup=maybe("lookup", 0.1, 1.0),
+        reloads=int(maybe("reloads", 0.06, 1)),
+        calm=int(maybe("calm", 0.08, 1, 2, 4)),
     )
+    if maybe("overload", 0.05, 1):
+        wait_ms = number("wait", 0, 0, 300, 5_000)
+        drawn = replace(drawn, transactions=3, open_max=1, wait_ms=wait_ms, calm=0)
     return drawn if any(getattr(drawn, name) for name in _FAULTS) else replace(drawn, kills=1)

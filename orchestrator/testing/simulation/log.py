@@ -12,7 +12,6 @@ import msgspec
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.records import (
     AppendReply,
-    AppendRequest,
     AppendStatus,
     LoadRequest,
     StoredTransaction,
@@ -20,6 +19,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.tables import Owner, StoreFullError
+from raytx.orchestrator.testing.simulation.calm_phase import APPEND
 from raytx.orchestrator.testing.simulation.process import Call, Message, SimulatedProcess
 from raytx.orchestrator.transaction_log.actor import (
     PURGE_LIMIT,
@@ -30,7 +30,6 @@ from raytx.orchestrator.transaction_log.actor import (
 from raytx.orchestrator.transaction_log.store import LogStore
 
 _NO_OWNER = Owner(-1, 0, "")
-_APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _APPENDED = msgspec.msgpack.Decoder(AppendReply)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 
@@ -94,7 +93,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
             self._superseded[request.call] = [
                 self.serving
                 and item.epoch < self.owner(partition_of(item.record.transaction)).epoch
-                for item in _APPEND.decode(request.body).records
+                for item in APPEND.decode(request.body).records
             ]
         if not self.serving:
             return
@@ -105,7 +104,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def answering(self, request: Message, answer: bytes) -> str:
         if request.method == "append":
-            append, reply = _APPEND.decode(request.body), _APPENDED.decode(answer)
+            append, reply = APPEND.decode(request.body), _APPENDED.decode(answer)
             from_zombie = self.cluster.is_zombie(append.incarnation)
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:

@@ -12,9 +12,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, NoReturn
 
-import msgspec
-
-from raytx.orchestrator.core.messages import ClientBatch, CommandBatch
 from raytx.orchestrator.core.records import AppendResult, Record
 from raytx.orchestrator.core.settings import FaultSettings, LogLevel, Transport, make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, InvariantViolation
@@ -24,10 +21,12 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
+from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.storage import InitialState
+from raytx.orchestrator.testing.simulation.workload import with_few_attempts
 from raytx.orchestrator.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 
@@ -39,8 +38,7 @@ LATE_MS = 60_000
 # Short, since a schedule lasts seconds
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
-COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
+_CALL_MS_MAX = round(CALL_S_MAX * 1_000)
 
 
 class Call(NamedTuple):
@@ -131,6 +129,7 @@ class Network(World):
         if not process.alive:
             return
         self.note(why, process.name)
+        self.calm = None
         when, self._crashed_when = self._crashed_when, ""
         if why == "superseded":
             self.coverage.superseded(process.role)
@@ -243,6 +242,8 @@ class Network(World):
             self.point("before sending", message.method)
         self.messages += 1
         options, rng = self.options, self.rng
+        if self.calm is not None:
+            self.calm.sent(message.method, message.body)
         if not self.faulty:
             planned = (
                 self.message_faults.get(self.messages)
@@ -424,6 +425,7 @@ class SimulatedProcess(Process):
             options.in_doubt_after_ms,
             max(options.retention_ms, RETENTION_MS_MIN),
             options.breaker_failures,
+            options.open_max,
             tuple(self.cluster.service_faults.items()),
         )
 
@@ -434,16 +436,20 @@ class SimulatedProcess(Process):
         self.calls[call] = None
         # Not sent from here: a crash has to reach the loop, and a task would keep it
         self.loop.call_soon(self.cluster.send, request)
-        timer = self.loop.call_later(CALL_S_MAX, _fail, call)
+        self.after(_CALL_MS_MAX, partial(self._give_up, call))
         try:
             return await call.answer
         finally:
-            timer.cancel()
             del self.calls[call]
 
     def fail_after(self, delay_ms: int, call: Call) -> None:
         """Let this process notice that one of its calls will get no answer."""
-        self.after(delay_ms, partial(self.loop.run, _fail, call))
+        self.after(delay_ms, partial(self._give_up, call))
+
+    def _give_up(self, call: Call) -> None:
+        if not call.answer.done():
+            error = IndefiniteError(ErrorCode.UNREACHABLE, f"{call.role} did not answer")
+            self.loop.run(call.answer.set_exception, error)
 
     def handle(self, message: Message) -> None:
         """Handle a request or an answer."""
@@ -494,7 +500,7 @@ class SimulatedProcess(Process):
         return f"{self.name}#{number}" if number else self.name
 
     def load_app(self, _path: str) -> App:
-        return self.cluster.app
+        return with_few_attempts(self.cluster.app, self.cluster.options.attempts_max)
 
     def is_shared(self, _data: str) -> bool:
         return False
@@ -606,23 +612,19 @@ def _request_name(call: Call, payload: Any) -> str:
     return "commands" if COMMANDS.decode(payload).commands else "poll"
 
 
-def _fail(call: Call) -> None:
-    if not call.answer.done():
-        error = IndefiniteError(ErrorCode.UNREACHABLE, f"{call.role} did not answer")
-        call.answer.set_exception(error)
-
-
 @lru_cache(maxsize=256)
 def _settings(
     in_doubt_after_ms: int,
     retention_ms: int,
     breaker_failures: int,
+    open_max: int,
     faults: tuple[tuple[str, FaultSettings], ...],
 ) -> bytes:
     return make_settings(
         in_doubt_after_ms=in_doubt_after_ms,
         retention_ms=retention_ms,
         breaker_failures=breaker_failures,
+        open_transactions_max=open_max,
         breaker_silent_ms=BREAKER_SILENT_MS,
         quarantine_after=1_000,
         log_level=LogLevel.OFF,

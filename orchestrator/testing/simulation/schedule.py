@@ -10,11 +10,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.messages import OutcomeStatus
+from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options, draw
 from raytx.orchestrator.testing.simulation.invariants import findings
-from raytx.orchestrator.testing.simulation.operator import Operator
+from raytx.orchestrator.testing.simulation.operator import LATER_MS, Operator
+from raytx.orchestrator.testing.simulation.process import RESTART_MS
 from raytx.orchestrator.testing.simulation.seeded_random import Draw, SeededRandom
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
@@ -27,6 +30,10 @@ if TYPE_CHECKING:
 HEAL_MS = 400_000
 SLICE_MS = 500
 BOOT_MS = 20
+# Longer than a server holds a call that its caller has given up
+IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
+# About as long as a transaction takes, so that their messages meet in every order
+CALM_SPREAD_MS = 25
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +122,8 @@ def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
     heal(cluster)
     operator.resume_all()
     settle(cluster)
+    if cluster.options.calm:
+        _run_calm_phase(cluster, workload, seed)
 
 
 def heal(cluster: SimulatedCluster) -> None:
@@ -163,28 +172,59 @@ def _unfinished(cluster: SimulatedCluster) -> str:
     return f"open: {open_}; callers waiting: {bool(cluster.client and cluster.client.waiting)}"
 
 
+def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
+    """Run more transactions on the recovered cluster, and count their messages."""
+    options = cluster.options
+    policies = [
+        one for step in workload.saga.steps for one in (step.prepare_retry, step.finish_retry)
+    ]
+    if any(policy.attempt_timeout_ms <= SILENCE_MS_MAX for policy in policies):
+        return
+    for zombie in list(cluster.zombies.values()):
+        cluster.crash(zombie)
+    if options.lose or options.double or options.late or options.cuts:
+        # A client that has missed outcomes rightly sends its next requests twice
+        cluster.crash(cluster.client)
+    # Late messages arrive and pauses end meanwhile, and a short retention period passes
+    idle_ms = options.late_ms + IDLE_MS + (2 * LATER_MS if options.acts else 0)
+    cluster.run_until(cluster.now_ms + idle_ms)
+    cluster.note("calm", f"{options.calm} transactions")
+    cluster.calm = CalmPhase(lambda: cluster.now_ms, partial(cluster.violation, "E"))
+    # The first key has been used before
+    for number in (0, *range(options.transactions, options.transactions + options.calm)):
+        at_ms = cluster.rng.between("calm", 0, CALM_SPREAD_MS)
+        _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
+    settle(cluster)
+
+
 def _plan_load(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
     rng, options = cluster.rng, cluster.options
     for number in range(options.transactions):
-        key = f"{seed}-{number}"
         at_ms = rng.between("load", 0, options.spread_ms)
-        _plan(cluster, at_ms, _submit(cluster, workload, key, number))
-        if rng.hits("repeat", options.repeat):
-            for _ in range(rng.between("repeats", 1, 4)):
-                other = number + 1 if rng.hits("other payload", options.other_payload) else number
-                _plan(
-                    cluster,
-                    at_ms + rng.between("repeated", 0, 1_500),
-                    _submit(cluster, workload, key, other),
-                )
-        if rng.hits("cancel", options.cancel):
-            _plan(cluster, max(at_ms + rng.between("cancelled", -5, 600), 0), _cancel(cluster, key))
+        _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
     if options.driver_dies:
-        _plan(
-            cluster,
-            rng.between("driver", 0, options.phase_ms),
-            lambda: _driver_dies(cluster, workload, seed),
-        )
+        at_ms = rng.between("driver", 0, options.phase_ms)
+        _plan(cluster, at_ms, lambda: _driver_dies(cluster, workload, seed))
+
+
+def _plan_key(
+    cluster: SimulatedCluster, workload: Workload, key: str, number: int, at_ms: int
+) -> None:
+    """Schedule a submit, and the requests of other callers with the same key."""
+    rng, options = cluster.rng, cluster.options
+    _plan(cluster, at_ms, _submit(cluster, workload, key, number))
+    if rng.hits("repeat", options.repeat):
+        for _ in range(rng.between("repeats", 1, 4)):
+            other = number + 1 if rng.hits("other payload", options.other_payload) else number
+            later_ms = at_ms + rng.between("repeated", 0, 1_500)
+            _plan(cluster, later_ms, _submit(cluster, workload, key, other))
+    if rng.hits("cancel", options.cancel):
+        later_ms = max(at_ms + rng.between("cancelled", -5, 600), 0)
+        _plan(cluster, later_ms, lambda: cluster.client.cancel(key))
+    if rng.hits("lookup", options.lookup):
+        later_ms = at_ms + rng.pick("looked up", (0, 5, 300, 1_500))
+        for _ in range(rng.between("lookups", 1, 2)):
+            _plan(cluster, later_ms, lambda: cluster.client.look_up(key))
 
 
 def _submit(
@@ -196,10 +236,6 @@ def _submit(
         )
 
     return submit
-
-
-def _cancel(cluster: SimulatedCluster, key: str) -> Callable[[], None]:
-    return lambda: cluster.client.cancel(key)
 
 
 def _plan(cluster: SimulatedCluster, at_ms: int, action: Callable[[], None]) -> None:
@@ -234,6 +270,7 @@ def _plan_faults(cluster: SimulatedCluster) -> None:
         ("zombie", options.zombies, _zombie),
         ("cut", options.cuts, _cut),
         ("deployment", options.deployments, _deployment),
+        ("reload", options.reloads, _reload),
         ("full", int(options.disk_full_ms > 0), _full),
         ("clock", int(options.clock_jump_ms > 0), _clock),
     ):
@@ -297,19 +334,36 @@ def _cut(cluster: SimulatedCluster) -> None:
     )
 
 
-def _deployment(cluster: SimulatedCluster) -> None:
-    """Kill everything at once, and start it as another run."""
+def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
+    """Kill everything at once, except for one role, and start it as another run."""
     cluster.run = f"run-{cluster.now_ms}"
     if cluster.options.reshard:
         cluster.shards = cluster.rng.between("shards", 1, 3)
     cluster.coverage.everything_dies()
     for process in list(cluster.processes.values()):
-        cluster.crash(process)
+        if process.role != spared:
+            cluster.crash(process)
     for index in range(cluster.shards):
-        role = f"shard-{index}"
-        cluster.after(
-            cluster.rng.between("restart", 60, 900), None, partial(cluster.start_missing, role)
-        )
+        start = partial(cluster.start_missing, f"shard-{index}")
+        cluster.after(cluster.rng.between("restart", *RESTART_MS), None, start)
+
+
+def _reload(cluster: SimulatedCluster) -> None:
+    """Drain for a while, then restart the deployment under a client that follows it."""
+
+    def follow() -> None:
+        cluster.client.follow()
+
+    def restart() -> None:
+        cluster.planned -= 1
+        _deployment(cluster, spared="client")
+        _plan(cluster, cluster.rng.between("follow", *RESTART_MS), follow)
+
+    drain_ms = cluster.rng.pick("drain", (1, 50, 1_000))
+    cluster.note("reload", f"drains for {drain_ms} ms")
+    _plan(cluster, 0, lambda: cluster.client.drain(drain_ms))
+    cluster.planned += 1
+    cluster.after(drain_ms, None, restart)
 
 
 def _full(cluster: SimulatedCluster) -> None:

@@ -24,19 +24,15 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import Command, Kind, Reply, ReplyBatch, Status
+from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decision
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, REPLIES
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
-from raytx.orchestrator.testing.simulation.process import (
-    COMMANDS,
-    Message,
-    Network,
-    SimulatedProcess,
-)
+from raytx.orchestrator.testing.simulation.process import Message, Network, SimulatedProcess
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 
 if TYPE_CHECKING:
@@ -54,7 +50,6 @@ _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
-_REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 _SETTLING = msgspec.msgpack.Decoder(list[Command])
 _WANTED = {
     Kind.COMMIT: Decision.COMMIT,
@@ -183,6 +178,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 not is_asking
                 and held_ms
                 > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
+                # A late copy of a prepare is answered with the vote of a finished step too
+                and self.actor._store.still_open([key])  # noqa: SLF001
             ):
                 self.cluster.violation(
                     "L", f"{self.role} held {key} for {held_ms} ms and did not ask until {name}"
@@ -195,7 +192,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
 
     def answering(self, _request: Message, answer: bytes) -> str:
-        return "replies" if _REPLIES.decode(answer).replies else "nothing"
+        return "replies" if REPLIES.decode(answer).replies else "nothing"
 
     def _put(
         self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]
@@ -239,6 +236,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         key = (command.transaction, command.step)
         self.asked[task] = key
         self._held.pop(key, None)
+        if self.cluster.calm is not None:
+            self.loop.call_soon(self.cluster.calm.calls_provider, key)
         self.loop.blocks_connections = True
 
     def called_outside(self, task: asyncio.Task[Any]) -> None:

@@ -12,16 +12,9 @@ import msgspec
 
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
-from raytx.orchestrator.core.messages import (
-    Inquiry,
-    OutcomeBatch,
-    OutcomeMessage,
-    OutcomeStatus,
-    ReplyBatch,
-)
+from raytx.orchestrator.core.messages import Inquiry, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.core.records import (
     AppendReply,
-    AppendRequest,
     Decided,
     Decision,
     Parked,
@@ -30,16 +23,14 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
-from raytx.orchestrator.testing.simulation.process import REQUESTS, Message, SimulatedProcess
+from raytx.orchestrator.testing.simulation.calm_phase import APPEND, OUTCOMES, REPLIES, REQUESTS
+from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
 
 if TYPE_CHECKING:
     from raytx.orchestrator.core.coordinator import Coordinator
 
-_REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
-_OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)
-_APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _APPENDED = msgspec.msgpack.Decoder(AppendReply)
 
 
@@ -81,11 +72,11 @@ class SimulatedShard(SimulatedProcess):
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         coverage, is_retry = self.cluster.coverage, bool(self.appending)
         if method == "append":
-            self.appending = [item.record for item in _APPEND.decode(payload).records]
+            self.appending = [item.record for item in APPEND.decode(payload).records]
         answer = await super().call(role, method, payload)
         held = self.core._open.by_id
         if method == "exchange":
-            for reply in _REPLIES.decode(answer).replies:
+            for reply in REPLIES.decode(answer).replies:
                 if reply.transaction in held:
                     coverage.answered(held[reply.transaction], reply)
         elif method == "append":
@@ -127,7 +118,7 @@ class SimulatedShard(SimulatedProcess):
     def answering(self, request: Message, answer: bytes) -> str:
         if request.call.method != "exchange":
             return "answer"
-        return "outcomes" if _OUTCOMES.decode(answer).outcomes else "nothing"
+        return "outcomes" if OUTCOMES.decode(answer).outcomes else "nothing"
 
     def _observe(self, apply: Callable[[Effects], None], effects: Effects) -> None:
         self._check_records(effects.records)

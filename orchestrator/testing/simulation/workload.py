@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import lru_cache
 from typing import NamedTuple
 
 from raytx.orchestrator.core.messages import OutcomeMessage
-from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.core.saga import RollbackOrder, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
 
 class Answer(NamedTuple):
-    """The answer to one request of a caller; `cancel` = the request was a cancel."""
+    """The answer to one request of a caller; `cancel` = it was a cancel or a lookup."""
 
     key: str
     input: bytes
@@ -42,3 +44,20 @@ class Workload:
         if found is None:
             found = self._payloads[number] = self.saga.encode_input(self.saga.sample(number))
         return found
+
+
+@lru_cache(maxsize=64)
+def with_few_attempts(app: App, attempts_max: int) -> App:
+    """Return the app with every step given up or parked after so many attempts; 0 = unchanged."""
+
+    def limited(saga: Saga, step: Step) -> Step:
+        step = replace(step, prepare_retry=replace(step.prepare_retry, attempts_max=attempts_max))
+        # A parked rollback loses its place in the order, on which the app may rely
+        if saga.rollback_order is RollbackOrder.REVERSED:
+            return step
+        return replace(step, finish_retry=replace(step.finish_retry, attempts_max=attempts_max))
+
+    if not attempts_max:
+        return app
+    sagas = [replace(saga, steps=[limited(saga, one) for one in saga.steps]) for saga in app.sagas]
+    return replace(app, sagas=sagas)

@@ -14,6 +14,7 @@ from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase
 from raytx.orchestrator.testing.simulation.failure_coverage import FailureCoverage
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.outside import Outside
@@ -57,6 +58,8 @@ class World(ABC):
     power_fails = False
     # Of the process that opened the log's store last
     log_epoch = 0
+    # Set during a phase without faults
+    calm: CalmPhase | None = None
 
     def __init__(
         self, app: App, options: Options, rng: SeededRandom, decisions: Mapping[str, Decided]

@@ -1,0 +1,153 @@
+"""Checks for a phase without faults: no message is sent twice, and no timeout is needed.
+
+Retries and timeouts repair the damage of many bugs, so that every transaction still ends correctly.
+Without faults there is nothing to repair, and their use is itself the symptom.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.core.messages import (
+    ClientBatch,
+    CommandBatch,
+    Kind,
+    OutcomeBatch,
+    OutcomeStatus,
+    ReplyBatch,
+    Status,
+)
+from raytx.orchestrator.core.records import AppendRequest, Decided, Ended
+
+# Longer than any delay that gathers messages into a batch
+SILENCE_MS_MAX = 100
+# A call may need one poll for each result that misses it
+POLLS_PER_MESSAGE_MAX = 2
+COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
+REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
+REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
+OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
+APPEND = msgspec.msgpack.Decoder(AppendRequest)
+_FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
+
+Step = tuple[str, str]
+
+
+class CalmPhase:
+    """Observes every message from the moment when a healthy cluster is at rest.
+
+    Args:
+        now_ms: returns the simulated time.
+        report: gets the description of each needless message or wait.
+
+    Attributes:
+        disturbed: whether something has failed after all, such as a handler; that ends the checks.
+    """
+
+    def __init__(self, now_ms: Callable[[], int], report: Callable[[str], None]) -> None:
+        self.disturbed = False
+        self._now_ms, self._report = now_ms, report
+        self._sent: Counter[Hashable] = Counter()
+        self._keys: set[str] = set()
+        # Requests for a key that was used before: a shard reads the results by committing again
+        self._rereads = 0
+        # Callers without an answer, and decided transactions that have not ended
+        self._callers = 0
+        self._open: set[str] = set()
+        # Steps that wait for their service or its provider now, and those that ever have
+        self._waiting: set[Step] = set()
+        self._slow: set[Step] = set()
+        self._progress_ms = now_ms()
+        self._messages = self._polls = 0
+        self._checks = {
+            "exchange": self._requests,
+            "outcomes": self._outcomes,
+            "append": self._records,
+            "commands": self._commands,
+            "replies": self._replies,
+        }
+
+    def asked(self) -> None:
+        self._progress("a caller's request")
+        self._callers += 1
+
+    def answered(self) -> None:
+        self._progress("a caller's answer")
+        self._callers -= 1
+
+    def calls_provider(self, step: Step) -> None:
+        self._progress(f"the external call of {step}")
+        self._waiting.add(step)
+        self._slow.add(step)
+
+    def sent(self, method: str, body: Any) -> None:
+        """Check a message, named as in traces."""
+        if method == "poll":
+            self._polls += 1
+            if self._polls > POLLS_PER_MESSAGE_MAX * self._messages + 1 and not self._slow:
+                self._needless(f"{self._polls} empty calls for {self._messages} messages")
+        elif method == "owner" and not self._slow:
+            self._needless("a service asks for a decision although no step was slow")
+        elif check := self._checks.get(method):
+            self._progress(method)
+            check(body)
+
+    def _requests(self, body: bytes) -> None:
+        batch = REQUESTS.decode(body)
+        for request in (*batch.submits, *batch.cancels, *batch.lookups, *batch.acts):
+            self._once(("request", request.number))
+        for keyed in (*batch.submits, *batch.cancels, *batch.lookups):
+            self._rereads += keyed.key in self._keys
+            self._keys.add(keyed.key)
+
+    def _outcomes(self, body: bytes) -> None:
+        for outcome in OUTCOMES.decode(body).outcomes:
+            self.disturbed |= outcome.status is OutcomeStatus.RETRY or outcome.retry_after_ms > 0
+            self._once(("outcome of request", outcome.number))
+
+    def _records(self, body: bytes) -> None:
+        for item in APPEND.decode(body).records:
+            self._once(item.record)
+            if isinstance(item.record, Decided):
+                self._open.add(item.record.transaction)
+            elif isinstance(item.record, Ended):
+                self._open.discard(item.record.transaction)
+
+    def _commands(self, body: bytes) -> None:
+        for command in COMMANDS.decode(body).commands:
+            step = (command.transaction, command.step)
+            attempt = command.attempt if step in self._slow else 0
+            more = self._rereads if command.kind is Kind.COMMIT else 0
+            self._once((command.kind.name, *step, attempt), more)
+
+    def _replies(self, body: bytes) -> None:
+        for reply in REPLIES.decode(body).replies:
+            step, status = (reply.transaction, reply.step), reply.status
+            self._messages += 1
+            if status in _FAILURES or (status is Status.NO and reply.kind is not Kind.PREPARE):
+                self.disturbed = True
+            elif status in (Status.NOT_YET, Status.WORKING):
+                self._waiting.add(step)
+                self._slow.add(step)
+            elif status is Status.ACK or reply.kind is Kind.PREPARE:
+                self._waiting.discard(step)
+
+    def _once(self, message: Hashable, more: int = 0) -> None:
+        self._messages += 1
+        self._sent[message] += 1
+        if self._sent[message] > 1 + more:
+            self._needless(f"{message} was sent twice")
+
+    def _progress(self, what: str) -> None:
+        now_ms = self._now_ms()
+        silent_ms, self._progress_ms = now_ms - self._progress_ms, now_ms
+        if silent_ms > SILENCE_MS_MAX and (self._callers or self._open) and not self._waiting:
+            self._needless(f"work was left undone for {silent_ms} ms, until {what}")
+
+    def _needless(self, text: str) -> None:
+        if not self.disturbed:
+            self._report(f"without any fault, {text}")
