@@ -1,0 +1,126 @@
+"""The checks of a phase without faults, on made-up histories, and what the default run reaches."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raytx.actors.shop import app as shop
+from raytx.orchestrator.core.messages import (
+    ClientBatch,
+    Command,
+    CommandBatch,
+    Kind,
+    OutcomeBatch,
+    OutcomeMessage,
+    OutcomeStatus,
+    Reply,
+    ReplyBatch,
+    Status,
+    SubmitRequest,
+)
+from raytx.orchestrator.core.records import AppendRequest, Decided, Decision, EpochRecord, encode
+from raytx.orchestrator.testing import Options, Simulator, Workload
+from raytx.orchestrator.testing.simulation import schedule
+from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase
+
+Sent = tuple[str, bytes]
+
+
+def submit(number: int = 1) -> Sent:
+    return "exchange", encode(ClientBatch(1, "c", [SubmitRequest(number, "key", "saga", b"", 0)]))
+
+
+def command(attempt: int, kind: Kind = Kind.PREPARE) -> Sent:
+    return "commands", encode(CommandBatch(1, "", "", [Command("t", "s", kind, attempt, 1, "op")]))
+
+
+def reply(status: Status) -> Sent:
+    return "replies", encode(ReplyBatch(1, [Reply("t", "s", Kind.PREPARE, 1, status)]))
+
+
+OUTCOME = "outcomes", encode(OutcomeBatch(1, [OutcomeMessage(1, "t", OutcomeStatus.COMMITTED)]))
+DECIDED = (
+    "append",
+    encode(AppendRequest(1, 0, "", 1, [EpochRecord(1, Decided("t", Decision.COMMIT, 0))])),
+)
+COMMIT, POLL, INQUIRY = command(1, Kind.COMMIT), ("poll", b""), ("owner", b"")
+
+
+def reported(history: list[Sent | int | str]) -> str:
+    """Play messages, pauses in ms, and calls of the phase's methods."""
+    now_ms, texts = 0, []
+    phase = CalmPhase(lambda: now_ms, texts.append)
+    for event in history:
+        if isinstance(event, int):
+            now_ms += event
+        elif isinstance(event, str):
+            getattr(phase, event)()
+        else:
+            phase.sent(*event)
+    return "\n".join(texts)
+
+
+@pytest.mark.parametrize(
+    ("history", "text"),
+    [
+        ([submit(), submit()], "('request', 1) was sent twice"),
+        ([OUTCOME, OUTCOME], "('outcome of request', 1) was sent twice"),
+        ([DECIDED, DECIDED], "was sent twice"),
+        ([command(1), command(2)], "('PREPARE', 't', 's', 0) was sent twice"),
+        ([command(1), reply(Status.NOT_YET), command(2), command(2)], "2) was sent twice"),
+        ([submit(), COMMIT, COMMIT], "('COMMIT', 't', 's', 0) was sent twice"),
+        (["asked", 101, submit()], "undone for 101 ms, until exchange"),
+        (["asked", OUTCOME, 500, "answered"], "until a caller's answer"),
+        ([DECIDED, 1_000, COMMIT], "undone for 1000 ms"),
+        (["asked", reply(Status.WORKING), reply(Status.YES), 200, DECIDED], "undone for 200 ms"),
+        ([submit(), POLL, POLL, POLL, POLL], "4 empty calls for 1 messages"),
+        ([command(1), reply(Status.YES), INQUIRY], "asks for a decision"),
+    ],
+)
+def test_a_needless_message_or_wait_is_reported(history: list, text: str) -> None:
+    assert text in reported(history)
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        ["asked", submit(), 100, command(1), reply(Status.YES), OUTCOME, "answered", 900, "asked"],
+        ["asked", command(1), reply(Status.NOT_YET), 900, INQUIRY, command(2)],
+        ["asked", command(1), reply(Status.ERROR), 900, command(2)],
+        [submit(1), COMMIT, submit(2), COMMIT],
+    ],
+)
+def test_a_retry_or_wait_with_a_reason_is_not(history: list) -> None:
+    assert reported(history) == ""
+
+
+def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.MonkeyPatch) -> None:
+    reached, findings = Counter[str](), schedule.findings
+
+    def observed(cluster):
+        reached["parking"] += bool(cluster.parked)
+        reached["purge"] += bool(
+            cluster.decisions.keys() - cluster.log.contents.transactions.keys()
+        )
+        reached["reload"] += any(what == "reload" for _, what, _ in cluster.trace)
+        reached["calm phase"] += cluster.calm is not None and not cluster.calm.disturbed
+        reached["overload"] += any(one.outcome.code == "E_OVERLOADED" for one in cluster.answers)
+        return findings(cluster)
+
+    monkeypatch.setattr(schedule, "findings", observed)
+    simulator = Simulator(Workload(shop, "place_order"))
+    for seed in range(120):
+        assert simulator.run(seed).violation is None
+    assert min(reached.values()) >= 2, reached
+
+
+def test_one_attempt_turns_a_passing_error_into_an_abort() -> None:
+    simulator = Simulator(Workload(shop, "place_order"))
+    patient, impatient = (
+        simulator.run(1, Options(transactions=4, transient=0.5, attempts_max=most))
+        for most in (0, 1)
+    )
+    assert (patient.violation, impatient.violation) == (None, None)
+    assert impatient.aborted > patient.aborted
