@@ -10,13 +10,19 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.messages import OutcomeMessage, SubmitRequest
+from raytx.orchestrator.core.messages import (
+    Command,
+    Kind,
+    OutcomeMessage,
+    Reply,
+    Status,
+    SubmitRequest,
+)
 from raytx.orchestrator.core.records import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.core.saga import Context, Saga, Step
+from raytx.orchestrator.core.saga import Context, Saga, Step, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from simulation.small_cluster import ServiceModel
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,6 +33,21 @@ STUCK_MS = 60_000
 DEADLINE_MS = 3_600_000
 QUARANTINE_AFTER = 3
 INNOCENT = [f"innocent-{n}" for n in range(5)]
+
+
+class ServiceModel:
+    """A participant that agrees to everything."""
+
+    def handle(self, command: Command) -> Reply:
+        status = Status.YES if command.kind is Kind.PREPARE else Status.ACK
+        return Reply(
+            command.transaction,
+            command.step,
+            command.kind,
+            command.attempt,
+            status,
+            result=encode_plain({}),
+        )
 
 
 class EndedError(BaseException):

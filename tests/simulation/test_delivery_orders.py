@@ -1,0 +1,158 @@
+"""The real actors under every order in which the network can deliver their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import product
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import App, Refused, Saga, Service, State, Step
+from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.testing import Options
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.process import Message
+from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, at_rest, settle
+from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
+from raytx.orchestrator.testing.simulation.simulator import run_opening
+
+# Long enough for a commit, and for deferred commands to leave
+HOP_MS = 12
+
+
+class Nothing(BaseModel):
+    pass
+
+
+class OneUnit(Service):
+    """Has one unit, and refuses the second transaction that asks for it."""
+
+    name = "a"
+
+    def prepare_take(self, state: State, request: Nothing) -> Nothing | Refused:
+        if "taken" in state:
+            return Refused("TAKEN", "another transaction has it")
+        state["taken"] = True
+        return Nothing()
+
+    def commit_take(self, state: State, request: Nothing, result: Nothing) -> None: ...
+
+    def rollback_take(self, state: State, request: Nothing, result: Nothing) -> None:
+        del state["taken"]
+
+
+class OtherUnit(OneUnit):
+    name = "b"
+
+
+def saga(name: str, **after: list[str]) -> Saga:
+    steps = [
+        Step(
+            name=one,
+            service=one,
+            operation="take",
+            request=lambda _: {},
+            compensation="undo",
+            after=before,
+        )
+        for one, before in after.items()
+    ]
+    return Saga(name=name, input=Nothing, steps=steps)
+
+
+APP = App(
+    [OneUnit(), OtherUnit()],
+    [saga("both", a=[], b=[]), saga("a_b", a=[], b=["a"]), saga("b_a", b=[], a=["b"])],
+)
+
+
+class HeldNetwork(SimulatedCluster):
+    """Once booted, it delivers a message only when the test says so."""
+
+    in_flight: list[Message] | None = None
+
+    def _deliver_after(self, delay_ms: int, message: Message) -> None:
+        # Empty calls and answers carry nothing whose order could matter
+        if self.in_flight is None or message.method in ("poll", "nothing"):
+            super()._deliver_after(delay_ms, message)
+        else:
+            self.in_flight.append(message)
+
+    def deliver(self, index: int) -> None:
+        super()._deliver_after(0, self.in_flight.pop(index))
+        self.run_until(self.now_ms + HOP_MS)
+
+
+def booted(kind: type[SimulatedCluster], refusing: str = "") -> SimulatedCluster:
+    cluster = kind(run_opening(APP), Options(), SeededRandom(1))
+    cluster.service_faults = {refusing: FaultSettings(decline=1.0)} if refusing else {}
+    cluster.start_all()
+    cluster.run_until(BOOT_MS)
+    return cluster
+
+
+def submit(cluster: SimulatedCluster, name: str) -> None:
+    payload = APP.saga(name).encode_input({})
+    cluster.run_as(cluster.client, cluster.client.submit, name, name, payload, 0)
+
+
+def outcomes_of_every_order(name: str, refusing: str) -> Iterator[str]:
+    # At each delivery, the index of the chosen message and how many there were
+    path: list[tuple[int, int]] = []
+    while True:
+        cluster = booted(HeldNetwork, refusing)
+        cluster.in_flight, depth = [], 0
+        submit(cluster, name)
+        while cluster.in_flight or not at_rest(cluster):
+            if not cluster.in_flight:
+                cluster.run_until(cluster.now_ms + HOP_MS)
+                assert cluster.now_ms < 1_000, "a timeout was needed"
+                continue
+            if depth == len(path):
+                path.append((0, len(cluster.in_flight)))
+            cluster.deliver(path[depth][0])
+            depth += 1
+        settle(cluster)
+        (answer,) = cluster.answers
+        cluster.dismantle()
+        yield answer.outcome.status.name
+        while path and path[-1][0] + 1 == path[-1][1]:
+            path.pop()
+        if not path:
+            return
+        path[-1] = (path[-1][0] + 1, path[-1][1])
+
+
+@pytest.mark.parametrize(
+    ("name", "refusing", "status", "at_least"),
+    [
+        ("a_b", "", "COMMITTED", 30),
+        ("a_b", "a", "ABORTED", 3),
+        ("a_b", "b", "ABORTED", 30),
+        ("both", "", "COMMITTED", 180),
+    ],
+)
+def test_every_order_of_delivery(name: str, refusing: str, status: str, at_least: int) -> None:
+    outcomes = list(outcomes_of_every_order(name, refusing))
+    assert set(outcomes) == {status}
+    assert len(outcomes) >= at_least
+
+
+@pytest.mark.parametrize(
+    ("names", "later_ms"), list(product([("a_b", "b_a"), ("b_a", "a_b")], range(8)))
+)
+def test_opposite_orders_end_without_waiting_for_each_other(names, later_ms, occurred) -> None:
+    cluster = booted(SimulatedCluster)
+    submit(cluster, names[0])
+    cluster.run_until(cluster.now_ms + later_ms)
+    submit(cluster, names[1])
+    cluster.run_until(cluster.now_ms + 100)
+    assert at_rest(cluster), "a transaction waited for a timeout"
+    settle(cluster)
+    committed = [answer.outcome.status.name for answer in cluster.answers].count("COMMITTED")
+    assert committed <= 1
+    for service in "ab":
+        states = [row.state for row in cluster.stores.read_service(service).states()]
+        assert states.count("COMMITTED") == committed
+    occurred("79")
