@@ -1,4 +1,4 @@
-"""A PostgreSQL server of one's own, in a temporary directory, for tests, chaos and benchmarks."""
+"""A private PostgreSQL server in a temporary directory, for tests, chaos and benchmarks."""
 
 from __future__ import annotations
 
@@ -168,7 +168,6 @@ class PostgresServer:
 
 
 def url_of_all(*servers: PostgresServer) -> str:
-    """Return the URL of whichever of these servers is the primary."""
     return ",".join([servers[0].url, *(str(one.directory) for one in servers[1:])])
 
 

@@ -68,7 +68,7 @@ GUARANTEES = {
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to run.
+    """The options of one `raytx test` run.
 
     Attributes:
         target: MODULE:SAGA, or MODULE:APP for every saga of the app that has an example.
@@ -262,7 +262,7 @@ def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractRep
 def _explore_in_chunks(
     plan: Plan, path: str, names: list[str], until_s: float | None
 ) -> Iterator[tuple[str, Explored, Tracebacks]]:
-    """Run chunks of schedules, each saga in turn, up to the number of seeds or the end time."""
+    """Run chunks of schedules, alternating between the sagas, up to the number of seeds or the end time."""
     if plan.workers == 1 and until_s is not None:
         yield from _explore_for_a_time(plan, path, names, until_s)
         return
@@ -336,7 +336,6 @@ def _opened(workload: Workload, **engine: Any) -> Simulator:
 
 
 def _app_with(module: Any, saga: Saga) -> str:
-    """Return the import path of the app in the saga's module that has the saga."""
     for name, value in vars(module).items():
         if isinstance(value, App) and saga in list(chain(value.sagas)):
             return f"{module.__name__}:{name}"
@@ -379,7 +378,6 @@ def render(plan: Plan, done: Results) -> RenderableType:
 
 
 def to_json(plan: Plan, done: Results) -> dict[str, Any]:
-    """Return the results as plain data."""
     return {
         "target": plan.target,
         "ok": done.ok,

@@ -207,7 +207,6 @@ class ScratchDatabase(Connection):
         self.script(f"BEGIN; {IDLE_TIMEOUT}")
 
     def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
-        """Call a query or an audit with a read-only connection."""
         transaction = AppTransaction(self, timeouts, IDLE_TIMEOUT, mode=READ_ONLY)
         try:
             return transaction.call(query, *arguments)
@@ -215,7 +214,6 @@ class ScratchDatabase(Connection):
             transaction.rollback()
 
     def service_tables(self, journal: Journal) -> MemoryServiceTables:
-        """Open a ledger in memory whose batches also write to this database."""
         return _LedgerInMemory(journal, self)
 
     def cells(self, ignored: Collection[str]) -> dict[str, bytes]:

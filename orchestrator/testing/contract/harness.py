@@ -86,7 +86,6 @@ class SideEffectCheck:
     def check_attributes(
         self, handler: str, operation: str, request: Any, sent: Sequence[str]
     ) -> None:
-        """Check that nothing was kept on the service object."""
         changed = self._attributes.changed()
         names = ", ".join(f"self.{name}" for name in changed)
         problem = (
@@ -157,7 +156,6 @@ class ContractHarness:
         self._participant = self._open()
 
     def fork(self) -> ContractHarness:
-        """Return another harness with the present state."""
         if self._database is not None:
             assert not self.sent, "a database can only return to its saved contents"
             self._database.restore()
@@ -206,7 +204,6 @@ class ContractHarness:
         return self._turn()
 
     def answer(self) -> list[Reply]:
-        """Let every asynchronous part that was started answer."""
         for key in list(self._participant.asked):
             self._participant.answer(key)
             self._side_effects.check_attributes(
@@ -233,12 +230,10 @@ class ContractHarness:
             return error
 
     def state(self) -> dict[str, bytes]:
-        """Return the encoded value of every key that is compared."""
         values = self._participant.values if self._database is None else self._cells
         return {key: value for key, value in values.items() if not key.startswith(self._ignored)}
 
     def check_end(self, sample: Sample, reply: Reply) -> None:
-        """Check that a commit or rollback did not fail."""
         if reply.kind in (Kind.COMMIT, Kind.ROLLBACK):
             handler = f"{reply.kind.name.lower()}_{sample.operation}"
             problem = f"{handler} failed, so its transaction cannot end: {reply.message}"

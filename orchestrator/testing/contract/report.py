@@ -15,7 +15,7 @@ SHOWN_TEXT_MAX = 100
 
 
 class Rule(Enum):
-    """What the protocol requires of every service."""
+    """The requirements of the protocol for every service."""
 
     COVERED = "every operation has a sample request that is accepted"
     ANSWERS = "prepare and perform answer sample requests instead of raising"

@@ -58,7 +58,6 @@ class HiddenStateCheck:
         self._seen = self._shapes()
 
     def changed(self) -> list[str]:
-        """Return the names of attributes that have changed since the last call."""
         now = self._shapes()
         before, self._seen = self._seen, now
         return sorted(
@@ -142,7 +141,6 @@ class NondeterminismCheck:
                 gc.enable()
 
     def take(self) -> list[str]:
-        """Return what was recorded since the last call."""
         asked, self._asked = self._asked, []
         return asked
 

@@ -384,58 +384,47 @@ class SimulatedFiles:
         return open_connection(self._disk.copy_of((str(path), f"{path}-wal")), str(path))
 
     def abandon(self, connection: Connection, path: Path) -> None:  # noqa: ARG002 - the port
-        """See `Files`."""
         cast("SimulatedConnection", connection).keep_log()
         connection.close()
 
     def open(self, path: Path, *, create: bool = False) -> DataFile:
-        """See `Files`."""
         handle = self._disk.open(str(path), create=create)
         if create and handle.inode.size:
             self._disk.truncate(handle, 0)
         return _SimulatedFile(self._disk, handle)
 
     def lock(self, path: Path) -> Lock:
-        """See `Files`."""
         return _SimulatedLock(self._disk, self._disk.lock(str(path)))
 
     def identity(self, path: Path) -> int:
-        """See `Files`."""
         inode = self._disk.find(str(path))
         return 0 if inode is None else id(inode)
 
     def size(self, path: Path) -> int:
-        """See `Files`."""
         inode = self._disk.find(str(path))
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return inode.size
 
     def free_bytes(self, path: Path) -> int:  # noqa: ARG002 - the port
-        """See `Files`."""
         return sys.maxsize if self._disk.capacity is None else self._disk.capacity - self._disk.used
 
     def make_directory(self, path: Path) -> None:
         """See `Files`; directories are always there."""
 
     def network(self, path: Path) -> str:  # noqa: ARG002 - the port
-        """See `Files`."""
         return ""
 
     def held_elsewhere(self, path: Path) -> str:  # noqa: ARG002 - the port
-        """See `Files`."""
         return ""
 
     def sync_directory(self, path: Path) -> None:
-        """See `Files`."""
         self._disk.sync_directory(str(path))
 
     def rename(self, source: Path, target: Path) -> None:
-        """See `Files`."""
         self._disk.rename(str(source), str(target))
 
     def remove(self, path: Path) -> None:
-        """See `Files`."""
         self._disk.remove(str(path))
 
     def new_uuid(self) -> str:
@@ -529,12 +518,10 @@ class Inode:
         return max(len(self.cached), self.reserved)
 
     def change(self, change: Change) -> None:
-        """Apply a change to the page cache."""
         self.cached = applied(self.cached, change)
         self.unsynced.append(change)
 
     def sync(self) -> None:
-        """Make all changes durable."""
         for change in self.unsynced:
             self.durable = applied(self.durable, change)
         self.unsynced.clear()
@@ -613,11 +600,6 @@ _NEW_NAMES: Final = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL
 def open_connection(disk: SimulatedDisk, path: str, *, other_process: bool = False) -> Connection:
     """Connect to a database on a simulated disk.
 
-    Args:
-        disk: has the database.
-        path: of the database.
-        other_process: whether another process than the database's owner connects.
-
     Raises:
         sqlite3.OperationalError: the database does not exist.
     """
@@ -626,13 +608,7 @@ def open_connection(disk: SimulatedDisk, path: str, *, other_process: bool = Fal
 
 
 class SimulatedConnection:
-    """A connection of a simulated process; once that is killed, every call raises `Crashed`.
-
-    Args:
-        disk: has the database.
-        path: of the database.
-        other_process: whether another process than the database's owner connects.
-    """
+    """A connection of a simulated process; once that is killed, every call raises `Crashed`."""
 
     def __init__(self, disk: SimulatedDisk, path: str, *, other_process: bool = False) -> None:
         self.path, self.other_process = path, other_process
@@ -658,23 +634,19 @@ class SimulatedConnection:
 
     @property
     def in_transaction(self) -> bool:
-        """Whether a transaction is open."""
         return bool(self._call(lambda: self._connection.in_transaction))
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> SimulatedCursor:
-        """Run one statement and fetch its rows."""
         return SimulatedCursor(
             self._call(lambda: self._connection.execute(sql, parameters or None).fetchall())
         )
 
     def executemany(self, sql: str, parameters: Iterable[Sequence[Any]]) -> SimulatedCursor:
-        """Run one statement for many parameters."""
         return SimulatedCursor(
             self._call(lambda: self._connection.executemany(sql, parameters).fetchall())
         )
 
     def executescript(self, sql: str) -> SimulatedCursor:
-        """Run several statements."""
         return self.execute(sql)
 
     def close(self) -> None:
@@ -743,11 +715,9 @@ class SimulatedCursor:
         return next(self._rows, None)
 
     def fetchmany(self, size: int = 1) -> list[Any]:
-        """Return up to so many more rows."""
         return list(itertools.islice(self._rows, size))
 
     def fetchall(self) -> list[Any]:
-        """Return all remaining rows."""
         return list(self._rows)
 
 

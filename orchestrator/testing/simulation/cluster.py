@@ -33,7 +33,6 @@ class SimulatedCluster(Network):
         return log.contents if log is not None and log.serving else None
 
     def start_all(self) -> None:
-        """Start every role that has no process."""
         for role in (
             "log",
             *(s.name for s in self.app.services),
@@ -44,7 +43,7 @@ class SimulatedCluster(Network):
                 self.start(role)
 
     def stop(self) -> None:
-        """End all processes, dead ones included; the stores can still be read."""
+        """Stop all processes, dead ones included; the stores can still be read."""
         for process in self._all_processes:
             process.stop()
 

@@ -136,7 +136,6 @@ class Sweep:
                 yield Trial(self._refusing, messages=((number, fault),))
 
     def run(self, trial: Trial) -> TrialResult:
-        """Run one trial."""
         options = Options(in_doubt_after_ms=2_000)
         cluster = SimulatedCluster(self._initial, options, SeededRandom(1))
         cluster.point_names = []

@@ -31,11 +31,7 @@ ROOM_BYTES_MAX = 40_000
 
 @dataclass(frozen=True, slots=True)
 class InitialDisks:
-    """A state in real databases.
-
-    Attributes:
-        disks: of each role, without any process that uses it.
-    """
+    """A state in real databases."""
 
     app: App
     disks: Mapping[str, SimulatedDisk]
@@ -43,12 +39,10 @@ class InitialDisks:
     ended_ms: int = 0
 
     def stores(self, world: World) -> Stores:
-        """Return disks for one cluster that begin with this state."""
         return DiskStores(world, self)
 
 
 def empty_disks(app: App) -> InitialDisks:
-    """Return new databases before any transaction."""
     disks = {name: SimulatedDisk(name) for name in ("log", *app.by_service)}
     create_log(_path("log"), disks["log"].files)
     for name in app.by_service:
@@ -57,12 +51,7 @@ def empty_disks(app: App) -> InitialDisks:
 
 
 class DiskStores(SqlStores):
-    """The databases of one cluster.
-
-    Args:
-        world: decides about faults and crashes.
-        initial: the disks at the beginning.
-    """
+    """The databases of one cluster."""
 
     def __init__(self, world: World, initial: InitialDisks) -> None:
         super().__init__(world)
@@ -82,7 +71,6 @@ class DiskStores(SqlStores):
         return SqliteServiceTables(_path(name), name, self._world.run, files=self.disks[name].files)
 
     def close(self) -> None:
-        """Kill every process that has a file open."""
         for name, disk in self.disks.items():
             disk.on_point = None
             disk.process_kill(_path(name))
@@ -105,12 +93,10 @@ class DiskStores(SqlStores):
             disk.process_kill(_path(role))
 
     def fill(self, name: str) -> None:
-        """Leave little room on a disk."""
         disk = self.disks[name]
         disk.capacity = disk.used + self._world.rng.between("room", 0, ROOM_BYTES_MAX)
 
     def make_room(self, name: str) -> None:
-        """Make room on a disk."""
         self.disks[name].capacity = None
 
     def cannot_write(self, name: str) -> bool:  # noqa: ARG002 - the port

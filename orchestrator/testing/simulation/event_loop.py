@@ -52,11 +52,7 @@ class _Handle(asyncio.TimerHandle):
 
 
 class SimulatedLoop(asyncio.AbstractEventLoop):
-    """Runs the callbacks of one process in simulated time, and connects to nothing.
-
-    Args:
-        process: its events are this loop's.
-    """
+    """Runs the callbacks of one process in simulated time, and connects to nothing."""
 
     def __init__(self, process: Timed) -> None:
         self.process = process
@@ -94,7 +90,6 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             events._set_running_loop(before)  # noqa: SLF001
 
     def time(self) -> float:
-        """Return the simulated time in seconds."""
         return self.process.now_ms / 1_000
 
     def call_soon(
@@ -118,7 +113,6 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call a function after so many simulated seconds."""
         handle = _Handle(callback, args, context)
         # Times are sums of floats, so that a whole number of ms may come out as a little more
         delay_ms = max(ceil(delay * 1_000 - 1e-3), int(delay > 0))
@@ -133,7 +127,6 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call a function at a simulated time in seconds."""
         return self.call_later(when - self.time(), callback, *args, context=context)
 
     def _due(self, handle: _Handle) -> None:
@@ -141,13 +134,11 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self._enter(handle)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Make a future of this loop."""
         return asyncio.Future(loop=self)
 
     def create_task(
         self, coro: Any, *, name: str | None = None, context: Context | None = None, **options: Any
     ) -> asyncio.Task[Any]:
-        """Start a task."""
         task = asyncio.Task(coro, loop=self, name=name or "task", context=context, **options)
         self.tasks.add(task)
         return task
@@ -178,7 +169,6 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return future
 
     def get_debug(self) -> bool:
-        """Return False."""
         return False
 
     def is_running(self) -> bool:
@@ -186,34 +176,28 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return True
 
     def is_closed(self) -> bool:
-        """Return False."""
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Ignore what is reported of tasks: those of a killed process never end."""
 
     async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> NoReturn:
-        """Refuse."""
         raise outside_call((host, port))
 
     async def create_connection(  # type: ignore[override]
         self, _: Any, host: Any = None, port: Any = None, **__: Any
     ) -> NoReturn:
-        """Refuse."""
         raise outside_call((host, port))
 
     async def create_unix_connection(  # type: ignore[override]
         self, _: Any, path: Any = None, **__: Any
     ) -> NoReturn:
-        """Refuse."""
         raise outside_call(path)
 
     async def create_datagram_endpoint(  # type: ignore[override]
         self, _: Any, local_addr: Any = None, remote_addr: Any = None, **__: Any
     ) -> NoReturn:
-        """Refuse."""
         raise outside_call(remote_addr or local_addr)
 
     async def sock_connect(self, _: Any, address: Any) -> NoReturn:
-        """Refuse."""
         raise outside_call(address)

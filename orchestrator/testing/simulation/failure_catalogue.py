@@ -36,16 +36,7 @@ class Made(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One failure.
-
-    Attributes:
-        number: its stable name.
-        happens: what goes wrong.
-        correct: what must be the result.
-        made: where it is made to happen.
-        command: the chaos run that makes it, where nothing quicker does.
-        reason: why it may not have occurred; "" = it must have.
-    """
+    """One failure."""
 
     number: str
     happens: str
@@ -102,12 +93,7 @@ class Marks:
             self.fire(row, times)
 
     def to_file(self, path: Path, by: str) -> None:
-        """Append the counts as one line; several processes may write to one file at once.
-
-        Args:
-            path: created if it does not exist.
-            by: a description of the run.
-        """
+        """Append the counts as one line; several processes may write to one file at once."""
         line = json.dumps({"by": by, "marks": self.counts})
         with path.open("a", encoding="utf-8") as file:
             file.write(line + "\n")

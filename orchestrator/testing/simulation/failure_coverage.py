@@ -44,11 +44,7 @@ _UNSTORED = frozenset({ErrorCode.LATE_PREPARE, ErrorCode.EXPIRED, ErrorCode.FING
 
 
 class FailureCoverage:
-    """Watches one cluster.
-
-    Args:
-        cluster: the cluster.
-    """
+    """Watches one cluster."""
 
     def __init__(
         self,
@@ -78,12 +74,6 @@ class FailureCoverage:
         self.marks.fire("45")
 
     def power_failed(self, journal: Journal, lost: int) -> None:
-        """Note that a journal has lost its unsynced batches.
-
-        Args:
-            journal: the journal.
-            lost: how many batches.
-        """
         if lost:
             self.marks.fire("61")
         if journal.name == "log" and self._unsynced_decision is not None:
@@ -93,7 +83,6 @@ class FailureCoverage:
             self._unsynced_decision = None
 
     def everything_dies(self) -> None:
-        """Note that every process is about to be killed."""
         if self._open():
             self.marks.fire("83")
 
@@ -159,14 +148,6 @@ class FailureCoverage:
             self.marks.fire("40")
 
     def arrived(self, source: str, target: str, order: int, *, late: bool) -> None:
-        """Note that a message arrives, where messages may overtake each other.
-
-        Args:
-            process: it arrives there.
-            message: the message.
-            order: rises with every message sent.
-            late: whether it is later than every timeout.
-        """
         if late:
             self.marks.fire("37")
         pair = (source, target)
@@ -176,11 +157,9 @@ class FailureCoverage:
             self._newest[pair] = order
 
     def disk_failed(self) -> None:
-        """Note that a sync has failed, with unknown result."""
         self.marks.fire("57")
 
     def caller_answered(self, answer: Answer) -> None:
-        """Note the answer to a caller; `cluster.answers` has the earlier ones."""
         outcome = answer.outcome
         if outcome.code == ErrorCode.KEY_CONFLICT:
             self.marks.fire("43")
@@ -199,7 +178,6 @@ class FailureCoverage:
             self.marks.fire("47b")
 
     def appended(self, request: AppendRequest, reply: AppendReply, *, from_zombie: bool) -> None:
-        """Note that the log has answered an append."""
         # A dropped append has no results.
         for item, result in zip(request.records, reply.results, strict=False):
             if result.status is AppendStatus.FENCED:
@@ -218,17 +196,14 @@ class FailureCoverage:
                     self.marks.fire("11")
 
     def committing(self, delay_ms: int) -> None:
-        """Note how long a commit of appends takes in the log."""
         if delay_ms >= SLOW_MS:
             self.marks.fire("60")
 
     def clock_jumped(self, by_ms: int) -> None:
-        """Note that the wall clocks have changed."""
         if abs(by_ms) >= JUMP_MS and self._open():
             self.marks.fire("52")
 
     def asked_early(self, keys: Iterable[str]) -> None:
-        """Note a request to a shard that does not serve yet, with the keys of its submits."""
         self.marks.fire("16")
         log = self._log()
         for key in keys:
@@ -237,15 +212,12 @@ class FailureCoverage:
                 self.marks.fire("10")
 
     def asked_wrongly(self) -> None:
-        """Note a request to a shard that does not own its partition."""
         self.marks.fire("15")
 
     def asked_above_its_epoch(self) -> None:
-        """Note a question to a shard about a transaction of a later epoch than its own."""
         self.marks.fire("10c")
 
     def commanded(self, commands: Iterable[Command]) -> None:
-        """Note that a shard has sent commands."""
         self._sent.update([command.transaction for command in commands])
 
     def cancelling(self, txn: Transaction | None) -> None:
@@ -259,7 +231,6 @@ class FailureCoverage:
         held: Mapping[str, Transaction],
         now_ms: int,
     ) -> None:
-        """Note the answer to an append that was sent more than once."""
         for record, result in results:
             decided, txn = result.decided, held.get(record.transaction)
             if (
@@ -271,7 +242,6 @@ class FailureCoverage:
                 self.marks.fire("50")
 
     def answered(self, txn: Transaction, reply: Reply) -> None:
-        """Note a participant's reply to the shard that holds the transaction."""
         progress = txn.steps.get(reply.step)
         if progress is None:
             return
@@ -283,11 +253,9 @@ class FailureCoverage:
             self.marks.fire("77")
 
     def rebuilt(self) -> None:
-        """Note that a service with data was restarted."""
         self.marks.fire("24")
 
     def arrived_while_asking(self, command: Command, asked: Collection[tuple[str, str]]) -> None:
-        """Note a command to a service that has calls to the outside under way."""
         if command.kind is Kind.ROLLBACK and (command.transaction, command.step) in asked:
             self.marks.fire("50c")
 
@@ -298,15 +266,12 @@ class FailureCoverage:
                 self._replied.pop((command.transaction, command.step), None)
 
     def asks(self) -> None:
-        """Note that a service asks about a step that is prepared but undecided."""
         self.marks.fire("51")
 
     def tombstone(self) -> None:
-        """Note a Rollback that found no row."""
         self.marks.fire("31")
 
     def replied(self, service: str, reply: Reply, *, to_zombie: bool) -> None:
-        """Note a service's reply; what it says is durable."""
         kind, status = reply.kind, reply.status
         if status is Status.FENCED:
             if to_zombie:
@@ -346,14 +311,7 @@ class FailureCoverage:
 
 
 def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> Iterable[str]:
-    """Yield the rows of the catalogue that a shard's crash is for one open transaction.
-
-    Args:
-        txn: as the shard held it.
-        begun: whether its Begun record is durable.
-        sent: whether any shard has sent a command of it.
-        decided: whether its decision is durable.
-    """
+    """Yield the rows of the catalogue that a shard's crash is for one open transaction."""
     phases = {progress.phase for progress in txn.steps.values() if not progress.step.after_commit}
     if not begun:
         yield "1"

@@ -38,7 +38,7 @@ class Options:
         slow_disk_ms: a commit takes up to so long.
         decline: probability that a service refuses.
         transient: probability that a service fails for the moment.
-        hang: probability that a call to the outside takes effect but is never answered.
+        hang: probability that an external call takes effect but is never answered.
         kills: how many processes are killed.
         freezes: how many processes are stopped for a while.
         zombies: how often a successor starts while the old process is still alive.

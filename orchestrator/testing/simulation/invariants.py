@@ -1,4 +1,4 @@
-"""What must be true at the end of a schedule, judged from the durable data and callers' answers."""
+"""The invariants at the end of a schedule, judged from durable data and the answers to callers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ Histories = Mapping[str, "list[StepState]"]
 
 
 def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
-    """Yield everything that is wrong with a cluster at rest."""
     log = cluster.stores.read_log()
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:

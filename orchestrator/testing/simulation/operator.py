@@ -20,11 +20,7 @@ LATER_MS = 15_000
 
 
 class Operator:
-    """The operator actions of one cluster, and what must hold for them.
-
-    Args:
-        cluster: the actions are carried out on it.
-    """
+    """The operator actions of one cluster, and what must hold for them."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -36,7 +32,6 @@ class Operator:
         cluster.on_stored.append(self.stored)
 
     def plan(self) -> None:
-        """Schedule actions at random times."""
         cluster = self._cluster
         for _ in range(cluster.options.acts):
             at_ms = cluster.rng.between("act", 0, cluster.options.phase_ms)

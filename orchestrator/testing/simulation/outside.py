@@ -22,7 +22,7 @@ from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 
 
 class HoldState(StrEnum):
-    """What has become of a hold."""
+    """The state of a hold."""
 
     IGNORED = "ignored as a repeat of another request's idempotency key"
     HELD = auto()
@@ -40,12 +40,12 @@ class Hold:
 
 
 class ProviderBooks:
-    """What one service's provider has done in one run.
+    """The holds at one service's provider during one run.
 
     A request does nothing if an earlier one, of any kind, had its `idempotency_key`.
 
     Attributes:
-        holds: by the names that the stand-in has given them.
+        holds: by the names that the fake provider has given them.
     """
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ _opened: ContextVar[ProviderBooks] = ContextVar("provider_books")
 
 
 class Effect(NamedTuple):
-    """What a prepare's call may have changed outside."""
+    """The possible external effect of a prepare."""
 
     service: str
     transaction: str
@@ -111,11 +111,11 @@ class Outside:
 
     Attributes:
         calls: how many there were.
-        effects: the request of the first call for each step; a repeated call must have the same
+        effects: the request of the first call for each step; a retry must have the same
             request, so that it changes nothing more.
         held: what `async def` handlers have authorized at providers, and whether it is captured,
             if each handler does what its name says.
-        books: by service, what the handlers have really done, where a stand-in records it.
+        books: by service, what the handlers have really done, where a fake provider records it.
     """
 
     def __init__(self) -> None:
@@ -161,7 +161,7 @@ class Outside:
         if self.effects.setdefault(effect, command.request) == command.request:
             return ""
         return (
-            f"{service} repeated its call to the outside for {command.transaction} {command.step} "
+            f"{service} repeated its external call for {command.transaction} {command.step} "
             "with another request"
         )
 
@@ -184,11 +184,13 @@ class Outside:
                 continue
             row = _row_of(effect, readers)
             if row is None or row.state not in _SETTLED or row.request != decode_plain(request):
-                where = f"{effect.service} called outside for {effect.transaction} {effect.step}"
+                where = (
+                    f"{effect.service} made an external call for {effect.transaction} {effect.step}"
+                )
                 yield f"{where}, and nothing undid it: {_describe(row)}"
 
     def wrong_holds(self, decisions: Mapping[str, Decided]) -> Iterator[str]:
-        """Yield what the stand-ins' books have at rest that disagrees with a decision."""
+        """Yield what the books of fake providers have at rest that disagrees with a decision."""
         for service, books in self.books.items():
             for name, hold in books.holds.items():
                 decision = decisions[hold.transaction].decision

@@ -66,13 +66,7 @@ from raytx.orchestrator.testing.simulation.world import World
 
 @dataclass(frozen=True, slots=True)
 class InitialSchema:
-    """A state in PostgreSQL, for one cluster at a time.
-
-    Attributes:
-        url: with the scratch schema.
-        connection: to it, without a transaction.
-        catalog: the store of each role.
-    """
+    """A state in PostgreSQL, for one cluster at a time."""
 
     app: App
     url: DatabaseUrl
@@ -82,7 +76,6 @@ class InitialSchema:
     ended_ms: int = 0
 
     def stores(self, world: World) -> Stores:
-        """Return stores for one cluster that begin with this state."""
         return PostgresStores(world, self)
 
 
@@ -191,7 +184,7 @@ class PostgresStores(SqlStores):
         return name in self._full
 
     def at(self, point: Point, name: str) -> None:
-        """Let the process crash, or its turn fail, before or after a commit."""
+        """Let the process crash, or its write transaction fail, before or after a commit."""
         world = self._world
         if world.watched:
             world.point(point.value, name)
@@ -230,7 +223,7 @@ class _SimulatedTables(PostgresTables):
         """Keep the plans: the tables stay small."""
 
     def _note(self, error: psycopg.Error) -> None:
-        """Repeat nothing: the schedule's transaction has failed."""
+        """Retry nothing: the schedule's transaction has failed."""
         if may_pass(error):
             self._stores.outage = self._stores.outage or error
         raise error

@@ -220,7 +220,6 @@ class Network(World):
         heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, process, action))
 
     def run_until(self, end_ms: int) -> None:
-        """Run all events that are due by then."""
         events = self._events
         while events and events[0][0] <= end_ms:
             at_ms, order, process, action = heapq.heappop(events)
@@ -336,7 +335,6 @@ class Network(World):
         return self.roles.get(role)
 
     def commit_ms(self, role: str) -> int:
-        """Return how long the next commit takes."""
         slow_ms = self.options.slow_disk_ms
         return (
             self.rng.between("slow", 1, slow_ms)
@@ -345,7 +343,6 @@ class Network(World):
         )
 
     def point(self, when: str, what: str) -> None:
-        """Pass a point where the running process may crash."""
         process = self._running
         if process is None or process.role == "client":
             return
@@ -409,7 +406,6 @@ class SimulatedProcess(Process):
         raise NotImplementedError
 
     def stop(self) -> None:
-        """End what still runs in a process that gets no more events."""
         self.loop.cancel_all()
 
     def after(self, delay_ms: int, action: Callable[[], None]) -> None:
@@ -443,7 +439,6 @@ class SimulatedProcess(Process):
             del self.calls[call]
 
     def fail_after(self, delay_ms: int, call: Call) -> None:
-        """Let this process notice that one of its calls will get no answer."""
         self.after(delay_ms, partial(self._give_up, call))
 
     def _give_up(self, call: Call) -> None:
@@ -452,7 +447,6 @@ class SimulatedProcess(Process):
             self.loop.run(call.answer.set_exception, error)
 
     def handle(self, message: Message) -> None:
-        """Handle a request or an answer."""
         if message.call.caller is self:
             self.loop.run(self._answered, message)
         else:

@@ -1,4 +1,4 @@
-"""Single scenarios: what is submitted, which faults happen, and what must be the result.
+"""Single scenarios: the submitted transactions, the faults, and the expected result.
 
 given(app).submitted("place_order", order)
     .crash("payment", "between write and sync").expect("COMMITTED")
@@ -312,7 +312,6 @@ class _PendingFaults:
         self._provider_faults = {fault: fault.nth for fault in scenario.provider_faults}
 
     def crashes_at(self, cluster: SimulatedCluster, role: str, when: str, what: str) -> bool:
-        """Return whether a role crashes at this point."""
         for crash, left in self._crashes.items():
             if left and (crash.role, crash.when) == (role, when) and crash.what in ("", what):
                 self._crashes[crash] = left - 1
@@ -322,7 +321,6 @@ class _PendingFaults:
         return False
 
     def fault_of(self, message: Message) -> str | None:
-        """Return the fault of a message."""
         target = message.target if isinstance(message.target, str) else message.target.role
         for fault, left in self._message_faults.items():
             if left and fault.method == message.method and fault.to in ("", target):
@@ -332,7 +330,6 @@ class _PendingFaults:
         return None
 
     def provider_fault_of(self, service: str) -> tuple[str, int] | None:
-        """Return the fault of a service's next request to its provider."""
         for fault, left in self._provider_faults.items():
             if left and fault.service == service:
                 self._provider_faults[fault] = left - 1
@@ -341,7 +338,6 @@ class _PendingFaults:
         return None
 
     def missed(self) -> str:
-        """Return the faults that never happened."""
         pending = (
             *self._crashes.items(),
             *self._message_faults.items(),

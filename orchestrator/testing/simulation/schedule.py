@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.testing.simulation.storage import InitialState
     from raytx.orchestrator.testing.simulation.workload import Workload
 
-# Simulated time: what has not ended by then never will.
+# Simulated time: a transaction that has not ended by then never will.
 HEAL_MS = 400_000
 SLICE_MS = 500
 BOOT_MS = 20
@@ -75,15 +75,6 @@ def run_schedule(
     options: Options | None = None,
     without: Collection[Draw] = (),
 ) -> Run:
-    """Run one schedule.
-
-    Args:
-        workload: the saga under test.
-        initial: the state to begin with.
-        seed: all choices follow from it.
-        options: instead of those that the seed chooses.
-        without: faults that do not happen although the seed has them.
-    """
     rng = SeededRandom(seed, without)
     options = options or draw(rng)
     cluster = SimulatedCluster(initial, options, rng)
@@ -374,7 +365,6 @@ def _full(cluster: SimulatedCluster) -> None:
 
 
 def _clock(cluster: SimulatedCluster) -> None:
-    """Change the wall clock."""
     cluster.jumped_ms += cluster.options.clock_jump_ms * (
         1 if cluster.rng.between("clock way", 0, 1) else -1
     )

@@ -58,11 +58,9 @@ class SeededRandom:
         return low + (self._drawn(kind) * (high - low + 1) >> 32)
 
     def pick(self, kind: str, options: Sequence[T]) -> T:
-        """Return one of several options."""
         return options[self.between(kind, 0, len(options) - 1)]
 
     def shuffled(self, kind: str, items: Sequence[T]) -> list[T]:
-        """Return all items in a random order."""
         return [
             items[index]
             for _, index in sorted((self.between(kind, 0, _RANGE), i) for i in range(len(items)))

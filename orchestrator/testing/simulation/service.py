@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 # How long a service waits for the answers to its questions about prepared steps
 INQUIRE_MS_MAX = 2_000
 # A sender hears of its message within this time after each thing that takes long: the batch before,
-# the message's own, a call to the outside, and the batch after that
+# the message's own, an external call, and the batch after that
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
 _REPORTED = float("inf")
@@ -62,7 +62,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     """One process of a service.
 
     Attributes:
-        asked: by running call to the outside, the (transaction, step) that waits for it.
+        asked: by running external call, the (transaction, step) that waits for it.
     """
 
     def __init__(self, cluster: Network, role: str, number: int) -> None:
@@ -158,13 +158,13 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             )
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
-        """Check that the service has not ignored what has come again or is decided now."""
+        """Check that the service has not ignored a command, or held a step without asking."""
         now_ms, key = self.cluster.now_ms, (command.transaction, command.step)
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
         since_ms = now_ms if before is None else before.since_ms
         if not self.serving:
-            # The actor turns it away unless it begins to serve soon
+            # The actor rejects it unless it begins to serve soon
             since_ms = _REPORTED
         batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
         if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
@@ -186,7 +186,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 )
 
     def _silent_ms(self, since_ms: float) -> float:
-        """Return for how long the process could have done something about what came then."""
+        """Return for how long the process has been able to act since then."""
         if not self.serving:
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
@@ -232,7 +232,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return True
 
     def calls_outside(self, task: asyncio.Task[Any], command: Command) -> None:
-        """Note that a call to the outside begins; meanwhile the step is not asked about."""
+        """Note that an external call begins; meanwhile the step is not asked about."""
         key = (command.transaction, command.step)
         self.asked[task] = key
         self._held.pop(key, None)
@@ -241,7 +241,6 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.loop.blocks_connections = True
 
     def called_outside(self, task: asyncio.Task[Any]) -> None:
-        """Note that a call to the outside has ended."""
         del self.asked[task]
         self.loop.blocks_connections = bool(self.asked)
 
@@ -276,7 +275,7 @@ class _Sender(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SimulatedOperation(Operation):
-    """An operation whose calls to the outside take simulated time, or are never answered."""
+    """An operation whose external calls take simulated time, or are never answered."""
 
     inner: Operation
 

@@ -175,12 +175,7 @@ def explore(
 
 @lru_cache(maxsize=16)
 def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
-    """Return the state of an app after its opening transactions, which run without faults.
-
-    Args:
-        app: services and sagas.
-        on_disk: whether to use real databases on simulated disks instead of journals in memory.
-    """
+    """Return the state of an app after its opening transactions, which run without faults."""
     refuse_own_tables(app.services, NOT_IN_MEMORY)
     initial: InitialState = empty_journals(app)
     if on_disk:

@@ -60,7 +60,7 @@ class Stores(Protocol):
         """Return whether a service has written anything, apart from opening its file."""
 
     def damages(self) -> Iterator[str]:
-        """Yield what is wrong with the files themselves."""
+        """Yield any corruption of the files themselves."""
 
     def snapshot(self) -> InitialState:
         """Return the present state without open transactions, for other clusters to begin with."""
@@ -105,11 +105,7 @@ class InitialState(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class InitialJournals:
-    """A state in journals.
-
-    Attributes:
-        entries: of each role's journal.
-    """
+    """A state in journals."""
 
     app: App
     entries: Mapping[str, Sequence[Any]]
@@ -117,22 +113,15 @@ class InitialJournals:
     ended_ms: int = 0
 
     def stores(self, world: World) -> Stores:
-        """Return journals for one cluster that begin with these entries."""
         return JournalStores(world, self)
 
 
 def empty_journals(app: App) -> InitialJournals:
-    """Return the state before any transaction."""
     return InitialJournals(app, {"log": (), **{service.name: () for service in app.services}})
 
 
 class JournalStores:
-    """Journals in memory: batches are written, synced, and lost.
-
-    Args:
-        world: decides about faults and crashes.
-        initial: the entries at the beginning.
-    """
+    """Journals in memory: batches are written, synced, and lost."""
 
     def __init__(self, world: World, initial: InitialJournals) -> None:
         self.names: Collection[str] = initial.entries.keys()
@@ -143,23 +132,19 @@ class JournalStores:
         self._world, self._initial = world, initial
 
     def open_log(self) -> LogTables:
-        """Open the log's journal as its new owner."""
         return MemoryLogTables(self.journals["log"], self._world.run)
 
     def open_service(self, name: str) -> ServiceTables:
-        """Open a service's journal as its new owner."""
         if self.journals[name].is_full:
             raise StoreFullError(28, "no space left on device")
         return MemoryServiceTables(self.journals[name], self._world.run)
 
     def read_log(self, owner: LogTables | None = None) -> LogContents:
-        """Return the contents of the log's journal."""
         if isinstance(owner, MemoryLogTables):
             return owner.contents
         return LogContents.of(self.journals["log"])
 
     def read_service(self, name: str) -> LedgerReader:
-        """Return a reader of a service's journal."""
         return self._world.app.by_service[name].local_reader(self.journals[name])
 
     def history_of(self, name: str) -> Iterator[StepState]:
@@ -201,15 +186,12 @@ class JournalStores:
             world.coverage.power_failed(journal, journal.lose_unsynced(0))
 
     def fill(self, name: str) -> None:
-        """Fill a disk."""
         self.journals[name].is_full = True
 
     def make_room(self, name: str) -> None:
-        """Make room on a disk."""
         self.journals[name].is_full = False
 
     def cannot_write(self, name: str) -> bool:
-        """Return whether the disk is full."""
         return self.journals[name].is_full
 
     def _at(self, journal: Journal, point: Point) -> None:
@@ -257,7 +239,6 @@ class SqlStores(ABC):
         return False
 
     def damages(self) -> Iterator[str]:
-        """Yield what the product's own audit finds."""
         readers = {name: self.read_service(name) for name in self._world.app.by_service}
         with closing(LogReader(self._read("log"))) as log:
             report = audit_snapshots(self._world.app, log, readers, log)

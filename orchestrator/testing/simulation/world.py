@@ -100,7 +100,6 @@ class World(ABC):
             )
 
     def record_answer(self, answer: Answer) -> None:
-        """Record the answer to a caller."""
         outcome = answer.outcome
         self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
         self.coverage.caller_answered(answer)
@@ -116,5 +115,4 @@ class World(ABC):
         raise ViolationError(guarantee, text)
 
     def note(self, what: str, who: str) -> None:
-        """Add a line to the trace."""
         self.trace.append((self.now_ms, what, who))
