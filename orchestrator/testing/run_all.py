@@ -262,7 +262,7 @@ def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractRep
 def _explore_in_chunks(
     plan: Plan, path: str, names: list[str], until_s: float | None
 ) -> Iterator[tuple[str, Explored, Tracebacks]]:
-    """Run chunks of schedules, alternating between the sagas, up to the number of seeds or the end time."""
+    """Run chunks of schedules, alternating between the sagas, until seeds or time run out."""
     if plan.workers == 1 and until_s is not None:
         yield from _explore_for_a_time(plan, path, names, until_s)
         return

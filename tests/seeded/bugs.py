@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Final
 
 from seeded import (
@@ -36,5 +35,3 @@ BUGS: Final[tuple[Bug, ...]] = (
     *bugs_of_operator.REAL_LOG_OPERATOR,
     *bugs_of_actors.ACTORS,
 )
-# By name of the bug: one that catches it
-SEEDS: Final = Path(__file__).with_name("seeds.json")

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import json
 import time
+from ast import literal_eval
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass
 from functools import cache
+from itertools import chain
+from pathlib import Path
 
 from conformance.engines import SqliteEngine
 from conformance.log_batches import run_log
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.testing import Options, Scenario, Simulator, Workload, given
 from seeded.patching import Bug
-from seeded.trips import app as trips
-from simulation.checkout import app as checkout
-from simulation.shop_with_providers import strict_shop
 
 LOG_SEEDS_MAX = 50
-SCHEDULES = ("order", "trip", "purchase", "providers")
+# Seeds that are tried with the same options if the known one no longer catches a bug
+FURTHER = 300
+SEEDS = Path(__file__).with_name("seeds.json")
+# The workloads of random schedules: app and saga
+SCHEDULES = {
+    "order": ("actors.orders:app", "place_order"),
+    "trip": ("seeded.trips:app", "trip"),
+    "purchase": ("simulation.checkout:app", "buy"),
+    "providers": ("simulation.shop_with_providers:app", "place_order"),
+}
+Schedule = tuple[int, Options]
 
 
 @dataclass(frozen=True)
@@ -36,18 +47,38 @@ class Caught:
     tried: int
     by: str
     seconds: float
+    options: Options | None = None
 
 
 @cache
 def simulator(workload: str) -> Simulator:
     """The simulator of a workload; the unchanged product creates its seed data."""
-    if workload == "trip":
-        return Simulator(Workload(trips, "trip"))
-    if workload == "providers":
-        return Simulator(Workload(strict_shop(), "place_order"))
-    if workload == "purchase":
-        return Simulator(Workload(checkout, "buy"))
-    return Simulator(Workload(load_app("actors.orders:app"), "place_order"))
+    app, saga = SCHEDULES[workload]
+    return Simulator(Workload(load_app(app), saga))
+
+
+def known_schedules() -> dict[str, Schedule]:
+    """By name of the bug, a schedule that catches it.
+
+    The options are stored with the seed, so that a change of the mix of faults loses none.
+    """
+    known = {}
+    for name, text in json.loads(SEEDS.read_text()).items():
+        seed, *options = text.split()
+        values = {key: literal_eval(value) for key, value in (one.split("=") for one in options)}
+        known[name] = int(seed), Options(**values)
+    return known
+
+
+def save_schedule(name: str, seed: int, options: Options) -> None:
+    text = f"{seed} {options}".removesuffix(" no faults")
+    SEEDS.write_text(json.dumps({**json.loads(SEEDS.read_text()), name: text}, indent=1) + "\n")
+
+
+def hunt_again(bug: Bug, known: Schedule | None) -> Caught:
+    """Try the known schedule, then other seeds with its options."""
+    seed, options = known or (0, None)
+    return hunt(bug, chain([seed], range(FURTHER)), options)
 
 
 def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caught:
@@ -67,10 +98,10 @@ def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caug
     with bug.applied():
         for seed in seeds:
             count += 1
-            violation = tried.run(seed, options).violation
-            if violation is not None:
-                by = f"{violation[0]}: {violation[1].splitlines()[0]}"
-                return Caught(bug, seed, count, by, time.perf_counter() - began)
+            run = tried.run(seed, options)
+            if run.violation is not None:
+                by = f"{run.violation[0]}: {run.violation[1].splitlines()[0]}"
+                return Caught(bug, seed, count, by, time.perf_counter() - began, run.options)
     return Caught(bug, -1, count, "", time.perf_counter() - began)
 
 

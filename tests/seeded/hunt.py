@@ -1,12 +1,14 @@
 """Tries seeds on every seeded bug until one catches it, then the same seeds without the bugs.
 
     python -m tests.seeded.hunt [--seeds-max 50000] [--only NAME] [--save]
+    python -m tests.seeded.hunt --refresh [--only NAME]
     python -m tests.seeded.hunt --survivors [--seeds-max 50000]
 
 Prints for each bug what caught it, the seeds and the seconds that it took; exit 1 if one escapes,
 or if the unchanged product breaks a guarantee. `--save` writes the seeds that the short form in
 pytest begins with. `--survivors` hunts the mistakes that are said to break nothing, and exits 1 if
-one of them is caught after all.
+one of them is caught after all. `--refresh` finds and saves a new schedule only for the bugs whose
+known one no longer works; it begins with the known options, so it is quick.
 """
 
 # ruff: noqa: T201 - a command prints
@@ -14,7 +16,6 @@ one of them is caught after all.
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
 import sys
 from pathlib import Path
@@ -22,8 +23,17 @@ from pathlib import Path
 # So that this runs from anywhere
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from seeded.bugs import BUGS, SEEDS
-from seeded.catch import SCHEDULES, Caught, hunt, simulator
+from seeded.bugs import BUGS
+from seeded.catch import (
+    SCHEDULES,
+    Caught,
+    hunt,
+    hunt_again,
+    known_schedules,
+    save_schedule,
+    simulator,
+)
+from seeded.patching import Bug
 from seeded.survivors import SURVIVORS
 
 
@@ -35,9 +45,13 @@ def main() -> int:
     parser.add_argument("--only", default="", help="bugs whose name contains this")
     parser.add_argument("--save", action="store_true")
     parser.add_argument("--survivors", action="store_true")
+    parser.add_argument("--refresh", action="store_true")
     arguments = parser.parse_args()
     if arguments.survivors:
         return _survivors(range(arguments.seeds_max))
+    if arguments.refresh:
+        bugs = [bug for bug in BUGS if arguments.only in bug.name and bug.workload in SCHEDULES]
+        return _refresh(bugs, range(arguments.seeds_max))
     caught = []
     for bug in BUGS:
         if arguments.only in bug.name:
@@ -73,9 +87,20 @@ def _print(one: Caught, otherwise: str = "ESCAPED") -> None:
 
 
 def _save(one: Caught) -> None:
-    seeds = json.loads(SEEDS.read_text())
-    if one.by and one.bug.workload in SCHEDULES:
-        SEEDS.write_text(json.dumps({**seeds, one.bug.name: one.seed}, indent=1) + "\n")
+    if one.options is not None:
+        save_schedule(one.bug.name, one.seed, one.options)
+
+
+def _refresh(bugs: list[Bug], seeds: range) -> int:
+    known, escaped = known_schedules(), 0
+    for bug in bugs:
+        one = hunt_again(bug, known.get(bug.name))
+        one = one if one.by else hunt(bug, seeds)
+        escaped += not one.by
+        if one.tried > 1 or bug.name not in known:
+            _print(one)
+            _save(one)
+    return 1 if escaped else 0
 
 
 def _is_clean(workload: str, seeds: int) -> bool:

@@ -2,35 +2,24 @@
 
 from __future__ import annotations
 
-import json
-from itertools import chain
-
 import pytest
 
 from raytx.actors.runtime.ledger import Action, RowState, decide
 from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.testing.simulation.fault_options import draw
-from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
-from seeded.bugs import BUGS, SEEDS
-from seeded.catch import SCHEDULES, blackout, hunt, simulator
+from seeded.bugs import BUGS
+from seeded.catch import SCHEDULES, blackout, hunt, hunt_again, known_schedules, simulator
 from seeded.patching import Bug, Cell, Edit
 from seeded.survivors import SURVIVORS
 
-# Seeds that are tried with the same mix of faults if the known one does not catch the bug any more
-FURTHER = 300
-KNOWN: dict[str, int] = json.loads(SEEDS.read_text())
+KNOWN = known_schedules()
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_seeded_bug_is_caught(bug: Bug) -> None:
-    known = KNOWN.get(bug.name, 0)
-    options = draw(SeededRandom(known)) if bug.workload in SCHEDULES else None
-    caught = hunt(bug, chain([known], range(FURTHER)), options)
-    assert caught.by, (
-        f"not caught: find another seed (python -m tests.seeded.hunt --save --only '{bug.name}')"
-    )
+    caught = hunt_again(bug, KNOWN.get(bug.name))
+    assert caught.by, "not caught: run python -m tests.seeded.hunt --refresh"
     if bug.workload in SCHEDULES:
-        assert simulator(bug.workload).run(caught.seed, options).violation is None
+        assert simulator(bug.workload).run(caught.seed, caught.options).violation is None
 
 
 @pytest.mark.parametrize(
