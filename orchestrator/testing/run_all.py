@@ -54,7 +54,7 @@ GUARANTEES = {
     "A": "all or nothing",
     "C": "the services' audits pass",
     "D": "one durable decision",
-    "E": "no retry or timeout without a fault",
+    "E": "no needless message or wait",
     "F": "superseded shards get no answer",
     "H": "nothing stays held",
     "K": "callers get the true outcome",

@@ -82,6 +82,7 @@ ACTORS: Final = (
         "calls without results are held, so that the shard cannot send",
         "22",
         (Edit(f"{_SERVICE}._finish_batch", "self._server.idle()", ""),),
+        "providers",
     ),
     Bug(
         "a message that races with a provider's answer is dropped",

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.core.records import AppendRequest, Decided, Decision, EpochRecord, encode
+from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.testing import Options, Simulator, Workload
 from raytx.orchestrator.testing.simulation import schedule
 from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase
@@ -48,13 +49,15 @@ DECIDED = (
 COMMIT, POLL, INQUIRY = command(1, Kind.COMMIT), ("poll", b""), ("owner", b"")
 
 
-def reported(history: list[Sent | int | str]) -> str:
-    """Play messages, pauses in ms, and calls of the phase's methods."""
+def reported(history: list[Sent | Command | int | str]) -> str:
+    """Play messages, pauses in ms, queued commands, and calls of the phase's methods."""
     now_ms, texts = 0, []
     phase = CalmPhase(lambda: now_ms, texts.append)
     for event in history:
         if isinstance(event, int):
             now_ms += event
+        elif isinstance(event, Command):
+            phase.queued([event])
         elif isinstance(event, str):
             getattr(phase, event)()
         else:
@@ -75,6 +78,7 @@ def reported(history: list[Sent | int | str]) -> str:
         (["asked", OUTCOME, 500, "answered"], "until a caller's answer"),
         ([DECIDED, 1_000, COMMIT], "undone for 1000 ms"),
         (["asked", reply(Status.WORKING), reply(Status.YES), 200, DECIDED], "undone for 200 ms"),
+        ([Command("t", "s", Kind.PREPARE, 1, 1, "op"), 300, command(1)], "queued for 300 ms"),
         ([submit(), POLL, POLL, POLL, POLL], "4 empty calls for 1 messages"),
         ([command(1), reply(Status.YES), INQUIRY], "asks for a decision"),
     ],
@@ -114,6 +118,17 @@ def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.Mo
     for seed in range(120):
         assert simulator.run(seed).violation is None
     assert min(reached.values()) >= 2, reached
+
+
+def test_a_late_timer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulator, tick = Simulator(Workload(shop, "place_order")), Shard._tick
+    monkeypatch.setattr(
+        Shard, "_tick", lambda shard: shard._process.loop.call_later(0.02, tick, shard)
+    )
+    assert simulator.run(1, Options(transient=0.5)).violation == (
+        "E",
+        "a timer of shard-0/1 is 20 ms late",
+    )
 
 
 def test_one_attempt_turns_a_passing_error_into_an_abort() -> None:

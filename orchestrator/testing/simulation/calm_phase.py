@@ -7,13 +7,14 @@ Without faults there is nothing to repair, and their use is itself the symptom.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Any
 
 import msgspec
 
 from raytx.orchestrator.core.messages import (
     ClientBatch,
+    Command,
     CommandBatch,
     Kind,
     OutcomeBatch,
@@ -62,6 +63,8 @@ class CalmPhase:
         self._waiting: set[Step] = set()
         self._slow: set[Step] = set()
         self._progress_ms = now_ms()
+        # When the coordinator last asked for a command of each step
+        self._queued_ms: dict[Step, int] = {}
         self._messages = self._polls = 0
         self._checks = {
             "exchange": self._requests,
@@ -83,6 +86,10 @@ class CalmPhase:
         self._progress(f"the external call of {step}")
         self._waiting.add(step)
         self._slow.add(step)
+
+    def queued(self, commands: Iterable[Command]) -> None:
+        for command in commands:
+            self._queued_ms[command.transaction, command.step] = self._now_ms()
 
     def sent(self, method: str, body: Any) -> None:
         """Check a message, named as in traces."""
@@ -120,6 +127,9 @@ class CalmPhase:
     def _commands(self, body: bytes) -> None:
         for command in COMMANDS.decode(body).commands:
             step = (command.transaction, command.step)
+            queued_ms = self._now_ms() - self._queued_ms.pop(step, self._now_ms())
+            if queued_ms > SILENCE_MS_MAX:
+                self._needless(f"{command.kind.name} of {step} was queued for {queued_ms} ms")
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is Kind.COMMIT else 0
             self._once((command.kind.name, *step, attempt), more)

@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import chain
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -42,6 +44,8 @@ class SimulatedShard(SimulatedProcess):
     """
 
     actor: Shard
+    # When the coordinator has to be woken next, in simulated time
+    _due_ms: float = inf
 
     def boot(self) -> None:
         cluster, index = self.cluster, int(self.role.removeprefix("shard-"))
@@ -125,7 +129,20 @@ class SimulatedShard(SimulatedProcess):
         for _, outcome in effects.outcomes:
             if outcome.status in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED):
                 self._check_durable(outcome)
+        if self.cluster.calm is not None:
+            self.cluster.calm.queued(chain(*effects.commands.values()))
+        self._check_punctual()
         apply(effects)
+
+    def _check_punctual(self) -> None:
+        """Check that the coordinator was woken when it had asked to be; it would catch up later."""
+        late_ms = self.now_ms - max(self._due_ms, self.continued_ms)
+        if late_ms > 1:
+            self.cluster.violation("E", f"a timer of {self} is {late_ms} ms late")
+        due_ms = self.core.next_due_ms
+        self._due_ms = (
+            inf if due_ms is None else max(due_ms - self.actor._clock_base_ms, self.now_ms)
+        )
 
     def _still_unknown(
         self, judge: Callable[[Inquiry, int], bool], inquiry: Inquiry, now_ms: int
