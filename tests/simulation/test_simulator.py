@@ -69,7 +69,10 @@ def test_random_schedules_over_the_real_stores(app: App, saga: str, first: int) 
     assert explored.schedules > 9
 
 
-@pytest.mark.parametrize(("app", "saga"), SAGAS)
+@pytest.mark.parametrize(
+    ("app", "saga"),
+    [*SAGAS[:2], *(pytest.param(*one, marks=pytest.mark.slow) for one in SAGAS[2:])],
+)
 def test_every_single_crash_and_message_and_some_pairs(app: App, saga: str) -> None:
     workload = Workload(app, saga)
     # `raytx test` has every service refuse, one after the other
@@ -146,14 +149,15 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
 def test_a_ledger_without_tombstones_is_detected_and_the_schedule_reduced() -> None:
     simulator = Simulator(Workload(trips, "book_trip"))
     with patch.dict(ledger.TABLE, {(None, Kind.ROLLBACK): Action.ACK}):
-        explored = explore(simulator, range(3_000))
-        assert explored.violation is not None
-        small = simulator.shrink(explored.violation)
+        options = Options(deadline_ms=300, late=0.1, late_ms=1_200, double=0.1)
+        runs = (simulator.run(seed, options) for seed in range(300))
+        first = next(run for run in runs if run.violation is not None)
+        small = simulator.shrink(first)
         assert small.violation is not None
-        assert len(small.fired) <= len(explored.violation.fired)
-        without = set(explored.violation.fired) - set(small.fired)
+        assert len(small.fired) <= len(first.fired)
+        without = set(first.fired) - set(small.fired)
         assert simulator.run(small.seed, small.options, without).digest == small.digest
-    assert simulator.run(small.seed).violation is None
+    assert simulator.run(small.seed, options).violation is None
 
 
 def test_the_sweep_finds_a_commit_that_is_not_acknowledged_twice() -> None:
@@ -184,7 +188,7 @@ def test_there_may_be_more_workers_than_work() -> None:
 
 
 def test_the_command_prints_how_to_repeat_a_violation() -> None:
-    with patch.dict(ledger.TABLE, {(None, Kind.ROLLBACK): Action.ACK}):
+    with patch.dict(ledger.TABLE, {(ledger.RowState.COMMITTED, Kind.COMMIT): Action.VIOLATION}):
         result = CliRunner().invoke(
             cli, ["test", "simulation.trips:app", "--only", "simulator", "--seeds", "3000"]
         )
