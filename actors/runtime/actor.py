@@ -27,6 +27,7 @@ from raytx.actors.runtime.ledger import answer, finish_first
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
+from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import (
     QueryServer,
     decode_queries,
@@ -38,7 +39,6 @@ from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.ids import partition_in, partition_of
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
-    Command,
     CommandBatch,
     Inquiry,
     Kind,
@@ -64,7 +64,6 @@ if TYPE_CHECKING:
 
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import BoundService, Operation
-    from raytx.actors.runtime.query import Query
     from raytx.actors.runtime.tracing import ServiceSpans
     from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 
@@ -83,7 +82,7 @@ _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 class OwnerPort(Protocol):
     """The calls of a service to the transaction log and to the shards."""
 
-    async def ask(self, inquiries: list[Inquiry]) -> list[Command]:
+    async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Ask for the decisions of prepared steps.
 
         Returns:
@@ -92,6 +91,9 @@ class OwnerPort(Protocol):
         Raises:
             IndefiniteError: no shard answered; if some did, their answers are returned.
         """
+
+    async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
+        """Wound or ask about the holders of contended locks; returns the answers that arrive."""
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database at the transaction log.
@@ -125,7 +127,7 @@ class ServiceProcess(Process):
 
     def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
         """Return the service's queries by name; the errors are those of `load_operations`."""
-        return cast("BoundService", load_service(spec)).bound_queries
+        return bind_queries(load_service(spec))
 
     def open_store(self, spec: ParticipantSpec) -> Store:
         """Open the service's database as its new owner.
@@ -592,7 +594,7 @@ class ServiceActor(Actor):
         epochs = self._runner.fence.epochs
         inquiries = [Inquiry(txn, step, epochs.get(partition_of(txn), 0)) for txn, step in held]
         try:
-            commands = await self._owner.ask(inquiries)
+            answers = await self._owner.ask(inquiries)
         except IndefiniteError as error:
             log_event(
                 "owner_unreachable",
@@ -601,7 +603,8 @@ class ServiceActor(Actor):
                 code=error.code,
                 message=error.message,
             )
-            commands = []
+            answers = []
+        commands = [command for batch in answers for command in batch.commands]
         waiting = {(one.transaction, one.step) for one in commands if one.kind is Kind.PREPARE}
         if doubted := self._in_doubt.answered(held, waiting):
             log_event(

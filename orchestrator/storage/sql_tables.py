@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from raytx.orchestrator.core.records import Staged, Woken
 from raytx.orchestrator.storage.log_rows import (
+    FLOW_KINDS,
     as_decided,
     bound_to,
     is_whole,
@@ -19,7 +21,9 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.tables import (
+    ALL_ROWS,
     LEDGER_COLUMNS,
+    LOCK_COLUMNS,
     OPEN_STATES,
     Columns,
     LogMemory,
@@ -29,10 +33,11 @@ from raytx.orchestrator.storage.tables import (
     ServiceTables,
     ShardProgress,
     Sql,
+    key_range,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from raytx.orchestrator.core.records import Act, StoredTransaction
 
@@ -51,6 +56,24 @@ _HELD = (
     "(SELECT data FROM records d WHERE d.sequence = t.decided_sequence), "
     "t.parked, t.recoveries, t.taken_sequence FROM transactions t"
 )
+
+
+def scan_state(sql: Sql, prefix: str, after: str | None, limit: int) -> list[Columns]:
+    """`ServiceTables.scan`, also for a snapshot."""
+    start, end = key_range(prefix, after)
+    below, bounds = ("", [start]) if end is None else ("AND key < ? ", [start, end])
+    return sql.rows(
+        f"SELECT key, value, crc FROM {sql.prefix}state WHERE key >= ? {below}ORDER BY key LIMIT ?",
+        [*bounds, min(limit, ALL_ROWS)],
+    )
+
+
+def load_lock_rows(sql: Sql, transactions: Sequence[str] | None = None) -> list[Columns]:
+    """`ServiceTables.lock_rows`, also for a snapshot."""
+    query = f"SELECT {LOCK_COLUMNS} FROM {sql.prefix}locks"
+    if transactions is None:
+        return sql.rows(f"{query} ORDER BY txn, step")
+    return sorted(sql.rows_in(f"{query} WHERE txn IN", transactions), key=lambda row: row[:2])
 
 
 class SqlServiceTables(ServiceTables):
@@ -72,12 +95,24 @@ class SqlServiceTables(ServiceTables):
         query = f"SELECT key FROM {self.sql.prefix}state WHERE key >= ? ORDER BY key LIMIT ?"
         return [key for (key,) in self.sql.rows(query, (start, limit))]
 
-    def open_keys(self) -> list[tuple[str, str]]:
-        query = " UNION ALL ".join(
-            f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state}"
-            for state in OPEN_STATES
-        )
-        return sorted(self.sql.rows(query))
+    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
+        return scan_state(self.sql, prefix, after, limit)
+
+    def open_keys(
+        self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
+    ) -> list[tuple[str, str]]:
+        found: list[Columns] = []
+        for state in OPEN_STATES:
+            # Ordered by the plain column, the query could read the whole ledger by its primary key
+            found += self.sql.rows(
+                f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state} "
+                "AND txn >= ? AND (txn > ? OR step > ?) ORDER BY txn, step || '' LIMIT ?",
+                (after[0], *after, limit),
+            )
+        return sorted(found)[:limit]
+
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
+        return load_lock_rows(self.sql, transactions)
 
     def newest_transaction(self) -> str:
         return self.sql.value(f"SELECT max(txn) FROM {self.sql.prefix}ledger") or ""
@@ -96,9 +131,13 @@ class SqlLogTables(LogTables):
     def recover(self) -> LogMemory:
         sql = self.sql
         try:
+            # In two steps: as a join, PostgreSQL may read all transactions to find these few
+            unsettled = sorted({txn for (txn,) in sql.rows(UNSETTLED)})
             return LogMemory(
-                self._held(f"{self._OPEN_HINT} WHERE t.ended_sequence = 0"),
-                self._held(f"WHERE t.txn IN ({UNSETTLED}) AND t.ended_sequence > 0"),
+                self._held(sql.rows(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0")),
+                self._held(
+                    sql.rows_in(f"{_HELD} WHERE t.ended_sequence > 0 AND t.txn IN", unsettled)
+                ),
                 {row[0]: Owner(*row[1:]) for row in sql.rows("SELECT * FROM partitions")},
                 {row[0]: ShardProgress(*row[1:]) for row in sql.rows("SELECT * FROM shards")},
                 {row[0]: row[1:] for row in sql.rows("SELECT * FROM stores")},
@@ -113,6 +152,20 @@ class SqlLogTables(LogTables):
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         return load_stored(self.sql, transactions)
+
+    def due(
+        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
+    ) -> list[Columns]:
+        numbers = ", ".join(f"{one:d}" for one in (-1, *partitions))
+        return self.sql.rows(
+            "SELECT txn, stage FROM sleepers WHERE wake_ms >= ? AND wake_ms <= ? "
+            f"AND partition IN ({numbers}) ORDER BY wake_ms, txn LIMIT ?",
+            (first_ms, last_ms, limit),
+        )
+
+    def first_wake_ms(self) -> int | None:
+        found: int | None = self.sql.value("SELECT min(wake_ms) FROM sleepers")
+        return found
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         rows = self.sql.rows_in("SELECT number, data FROM acts WHERE txn IN", transactions)
@@ -144,11 +197,16 @@ class SqlLogTables(LogTables):
                     raise self.damaged(f"record {expected} is damaged")
                 expected -= 1
 
-    def _held(self, which: str) -> dict[str, OpenTransaction]:
-        rows = self.sql.rows(f"{_HELD} {which} ORDER BY t.txn")
-        found = {txn: self._open(txn, columns) for txn, *columns in rows}
+    def _held(self, rows: list[Columns]) -> dict[str, OpenTransaction]:
+        found = {txn: self._open(txn, columns) for txn, *columns in sorted(rows)}
         for txn, records in load_resolved(self.sql, list(found)).items():
             found[txn].resolved = {record.step: record for record in records}
+        query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"
+        for txn, sequence, kind in self.sql.rows_in(query, list(found)):
+            flow = found[txn]
+            flow.last_sequence = max(flow.last_sequence, sequence)
+            flow.stages += kind == FLOW_KINDS[Staged]
+            flow.has_slept |= kind == FLOW_KINDS[Woken]
         return found
 
     def _open(self, txn: str, columns: Sequence[Any]) -> OpenTransaction:

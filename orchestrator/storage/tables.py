@@ -6,10 +6,14 @@ A *store* is the data of the log, or of one service. One process owns it and wri
 
 from __future__ import annotations
 
+import sys
+import zlib
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
+
+from raytx.orchestrator.core.ids import partition_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -32,6 +36,16 @@ LEDGER_COLUMNS: Final = (
     "txn, step, operation, state, fingerprint, request, result, code, message, attempts, "
     "prepared_ms, finished_ms, crc"
 )
+LOCK_COLUMNS: Final = "txn, step, execution, position, data, crc"
+FLOW_RECORD_COLUMNS: Final = "txn, sequence, kind"
+SLEEPER_COLUMNS: Final = "txn, partition, saga, version, stage, sequence, wake_ms"
+# The tables that stores of earlier releases lack
+ADDED_TABLES: Final = {
+    "resolutions": "txn, step, sequence, awaited",
+    "locks": LOCK_COLUMNS,
+    "flow_records": FLOW_RECORD_COLUMNS,
+    "sleepers": SLEEPER_COLUMNS,
+}
 # The states of a ledger row for which something may be held: PREPARED and ASKED
 OPEN_STATES: Final = (0, 5)
 # The meta value that says that ledger rows were purged: the others do not add up to the state
@@ -39,6 +53,16 @@ PURGED: Final = "purged"
 # The log's meta value with (history, last record before it) for the last failovers and restarts
 CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
+# The `ended_sequence` of a sleeper. It keeps sleepers out of the index of open transactions, so
+# recovery, drains and reports take no longer with many of them.
+ASLEEP: Final = -1
+ALL_ROWS: Final = 1 << 62
+_BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
+_TEXTS: Final = {
+    *("txn", "key", "saga", "business_key", "code", "message", "service", "step", "operation"),
+    *("facet", "stretch", "incarnation", "run", "name", "uuid"),
+}
+_SURROGATES: Final = range(0xD800, 0xE000)
 
 
 class StoreError(OSError):
@@ -65,6 +89,32 @@ def service_kind(service: str) -> str:
 def service_of(kind: str) -> str:
     """The service whose store has this kind; "" for the log."""
     return kind.partition("/")[2]
+
+
+def type_of(column: str) -> str:
+    """The SQL type of a column, which is the same in all tables of a store."""
+    return "text" if column in _TEXTS else "bytea" if column in _BYTES else "bigint"
+
+
+def lock_row(txn: str, step: str, execution: int, position: int, data: bytes) -> Columns:
+    """A row of `LOCK_COLUMNS` with its checksum; both numbers must fit in 63 bits."""
+    crc = zlib.crc32(data, zlib.crc32(msgspec.msgpack.encode((txn, step, execution, position))))
+    return txn, step, execution, position, data, crc
+
+
+def is_whole_lock(row: Columns) -> bool:
+    """Whether a lock row matches its checksum; damage may have changed the type of any value."""
+    return type(row[4]) is bytes and lock_row(*row[:5]) == row
+
+
+def key_range(prefix: str, after: str | None) -> tuple[str, str | None]:
+    """The inclusive start and the exclusive end of a scan; None if it has no end."""
+    start = prefix if after is None else max(prefix, after + "\0")
+    stem = prefix.rstrip(chr(sys.maxunicode))
+    if not stem:
+        return start, None
+    following = ord(stem[-1]) + 1
+    return start, stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
 
 
 class Tables(ABC):
@@ -150,6 +200,8 @@ class ServiceChanges(msgspec.Struct):
         deleted: (key,) of the state.
         epochs: (partition, epoch).
         meta: (name, value).
+        unlocked: (txn, step) of lock rows to delete, if they exist.
+        locked: from `lock_row`; each replaces its step's row, after the deletions.
     """
 
     new: list[Columns] = []
@@ -159,6 +211,8 @@ class ServiceChanges(msgspec.Struct):
     deleted: list[Columns] = []
     epochs: list[Columns] = []
     meta: list[Columns] = []
+    unlocked: list[Columns] = []
+    locked: list[Columns] = []
 
 
 class ServiceTables(Tables):
@@ -187,8 +241,21 @@ class ServiceTables(Tables):
         """The first keys of the state from `start` on, in order."""
 
     @abstractmethod
-    def open_keys(self) -> list[tuple[str, str]]:
-        """(txn, step) of the ledger rows in `OPEN_STATES`, oldest first."""
+    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
+        """(key, value, crc) of the first keys that have the prefix and are above `after`.
+
+        Keys are ordered by code point, like Python's strings. The cost follows the rows returned.
+        """
+
+    @abstractmethod
+    def open_keys(
+        self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
+    ) -> list[tuple[str, str]]:
+        """(txn, step) of the first ledger rows in `OPEN_STATES` above `after`, oldest first."""
+
+    @abstractmethod
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
+        """All lock rows, or those of some transactions, ordered by transaction and step."""
 
     @abstractmethod
     def newest_transaction(self) -> str:
@@ -219,6 +286,11 @@ class LogChanges(msgspec.Struct):
         committed: (state, sequence, decided_ms, attempts, txn).
         aborted: (state, sequence, decided_ms, attempts, code, message, service, step, txn).
         parked: (number of parked steps, txn).
+        flow_records: (txn, sequence, kind) of Staged, Woken and Signalled records.
+        woken: (txn,) of sleepers that are removed.
+        slept: new sleepers, as `SLEEPER_COLUMNS`.
+        due: (wake_ms, txn) of sleepers.
+        flow_states: (ASLEEP or 0, deadline_ms, txn) of the flows in `woken` and `slept`.
         ended: (state, sequence, ended_ms, txn).
         recovered: (recoveries, taken_sequence, txn).
         parkings: (txn, sequence) of Parked, Resolved and Act records.
@@ -240,6 +312,11 @@ class LogChanges(msgspec.Struct):
     committed: list[Columns] = []
     aborted: list[Columns] = []
     parked: list[Columns] = []
+    flow_records: list[Columns] = []
+    woken: list[Columns] = []
+    slept: list[Columns] = []
+    due: list[Columns] = []
+    flow_states: list[Columns] = []
     ended: list[Columns] = []
     recovered: list[Columns] = []
     parkings: list[Columns] = []
@@ -290,15 +367,19 @@ class OpenTransaction:
         resolved: by step, an operator's resolution with which its ledger has not agreed.
         recoveries: how often it was taken over in a row without a new record.
         taken_sequence: the log's last record when it was taken over last.
+        stages: how many a flow has logged.
+        has_slept: whether it is a flow that was woken at least once.
     """
 
     __slots__ = (
         "decided",
+        "has_slept",
         "last_sequence",
         "parked",
         "partition",
         "recoveries",
         "resolved",
+        "stages",
         "taken_sequence",
     )
 
@@ -309,7 +390,18 @@ class OpenTransaction:
         self.parked: dict[str, Parked] = {}
         self.resolved: dict[str, Resolved] | None = None
         self.recoveries = 0
-        self.taken_sequence = 0
+        self.taken_sequence = self.stages = 0
+        self.has_slept = False
+
+    @classmethod
+    def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:
+        found = cls(partition_of(stored.begun.transaction), last_sequence)
+        found.decided, found.recoveries = stored.decided, stored.recoveries
+        found.parked = {one.step: one for one in stored.parked}
+        found.resolved = {one.step: one for one in stored.resolved} or None
+        if stored.flow is not None:
+            found.stages, found.has_slept = len(stored.flow.stages), bool(stored.flow.wakes)
+        return found
 
     @property
     def unsettled(self) -> bool:
@@ -321,7 +413,7 @@ class LogMemory(NamedTuple):
     """What the log's owner keeps in memory.
 
     Attributes:
-        open: transactions that have not ended, by id.
+        open: transactions that have not ended and do not sleep, by id.
         unsettled: those that have ended while a ledger has yet to agree with a resolution.
         owners: by partition.
         shards: by number.
@@ -344,6 +436,8 @@ class LogTables(Tables):
 
     # A failover or a restore may have lost the decisions of transactions with a lower epoch
     loss_epoch = 0
+    # Changes whenever the database may have lost commits, after which sequences can recur
+    history = ""
 
     @abstractmethod
     def write(self, changes: LogChanges) -> None:
@@ -364,6 +458,16 @@ class LogTables(Tables):
     @abstractmethod
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these ids that the log knows, in any order."""
+
+    @abstractmethod
+    def due(
+        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
+    ) -> list[Columns]:
+        """(txn, stage) of the first sleepers with a `wake_ms` in this range, by that and by id."""
+
+    @abstractmethod
+    def first_wake_ms(self) -> int | None:
+        """The lowest `wake_ms` of all sleepers; None if there are none."""
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
@@ -417,6 +521,7 @@ class Snapshot(Sql):
     """
 
     meta: Mapping[str, Any]
+    _empty_tables = ""
 
     @abstractmethod
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
@@ -433,3 +538,15 @@ class Snapshot(Sql):
     @abstractmethod
     def close(self) -> None:
         """Release the snapshot; harmless when repeated."""
+
+    def _note_missing(self, tables: Collection[str]) -> None:
+        """Read these tables as empty: a later migration adds them, and readers never migrate."""
+        empty = []
+        for table in sorted(tables):
+            nulls = (f"CAST(NULL AS {type_of(one)})" for one in ADDED_TABLES[table].split(", "))
+            select = f"SELECT {', '.join(nulls)} WHERE 0 = 1"
+            empty.append(f"{self.prefix}{table} ({ADDED_TABLES[table]}) AS ({select})")
+        self._empty_tables = f"WITH {', '.join(empty)} " if empty else ""
+
+    def _with_missing(self, query: str) -> str:
+        return self._empty_tables + query if query.lstrip().startswith("SELECT") else query

@@ -4,21 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import closing
 from inspect import getmembers
 
 import pytest
-from loguru import logger
 
-from conformance.engines import (
-    DAY_MS,
-    START_MS,
-    TEXTS,
-    MemoryEngine,
-    PostgresEngine,
-    SqliteEngine,
-    same,
-)
+from conformance.engines import DAY_MS, START_MS, TEXTS, same
 from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
 from conformance.service_batches import run_service
 from raytx.actors.runtime.ledger import RowState
@@ -36,26 +27,10 @@ RUNS = [
 ]
 
 
-@pytest.fixture
-def engine(request):
-    """Makes an engine by its name."""
-
-    def make(name: str):
-        if name == "postgres":
-            return PostgresEngine(request.getfixturevalue("postgres").url)
-        return stack.enter_context(closing(SqliteEngine() if name == "sqlite" else MemoryEngine()))
-
-    with ExitStack() as stack:
-        # The shelf's handlers fail on purpose
-        logger.disable("raytx.orchestrator.telemetry.event_log")
-        stack.callback(logger.enable, "raytx.orchestrator.telemetry.event_log")
-        yield make
-
-
 @pytest.mark.parametrize(("name", "seed"), RUNS)
 def test_the_log_answers_like_its_model(engine, name, seed) -> None:
     seen = run_log(engine(name), seed).seen
-    assert seen.keys() == {*AppendStatus.__members__, "dropped", "purged"} - {"FULL"}
+    assert seen.keys() == {*AppendStatus.__members__, "dropped", "purged"} - {"FULL", "TOO_LARGE"}
 
 
 @pytest.mark.parametrize(("name", "seed"), RUNS)
@@ -103,6 +78,9 @@ BROKEN = [
     (run_log, f"{LOG}.expired", "not _is_held(one)", "one.ended_ms"),
     (run_log, f"{LOG}.expired", "one.ended_ms < watermark_ms", "True"),
     (run_log, f"{LOG}.expired", "txn < end", "False"),
+    (run_log, f"{LOG}._write_flows", "in changes.woken", "in ()"),
+    (run_log, f"{LOG}._write_flows", "+ changes.due", ""),
+    (run_log, "sqlite.tables:SqliteLogTables._forget_transactions", "flow_records", "parkings"),
     (run_log, "memory.tables:MemoryTables.confirm", "!= self.epoch", "< 0"),
     (run_log, "sqlite.tables:SqliteLogTables._forget_buckets", "if not", "if one or not"),
     (run_service, f"{SERVICE}.write", "in changes.deleted", "in ()"),
@@ -167,6 +145,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "code": CODES,
         "service": STEPS,
         "parked": [True, False],
+        "sleeping": [True, False],
         "business_key": TEXTS,
         "key": keys,
         "since_ms": times,
@@ -178,13 +157,14 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     queries = [
         TransactionQuery(**{one: rng.choice(choices[one]) for one in some}) for some in fields
     ]
-    plain = "iterate pauses resolved records renew epochs verify counts open_count"
+    plain = "iterate pauses resolved records renew epochs verify counts open_count sleeper_counts"
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],
         "named": [*zip(texts)],
         "identify": [*zip(texts)],
         "names": [("saga",), ("code",), ("service",)],
+        "sleepers": [(saga, 1, limit) for saga in SAGAS for limit in (1, 99)],
         "stored": [*zip(ids)],
         "history": [*zip(ids)],
         "by_key": [*zip(keys)],

@@ -30,6 +30,7 @@ PURE_LIBRARIES = frozenset(
         "bisect",
         "collections",
         "dataclasses",
+        "datetime.timedelta",
         "enum",
         "functools",
         "hashlib",
@@ -42,12 +43,15 @@ PURE_LIBRARIES = frozenset(
         "pydantic",
         "re",
         "struct",
+        "types",
         "typing",
+        "typing_extensions",
         "zlib",
     }
 )
 PURE_OWN = frozenset(
-    f"orchestrator.{name}" for name in ("core", "errors", "limits", "user_code", "values")
+    f"orchestrator.{name}"
+    for name in ("core", "coroutines", "errors", "limits", "user_code", "values")
 )
 # From the ground up: a folder or file imports only what stands above it here, or lies in it.
 LAYERS = (
@@ -56,6 +60,7 @@ LAYERS = (
     "orchestrator.values",
     "orchestrator.import_path",
     "orchestrator.user_code",
+    "orchestrator.coroutines",
     "orchestrator.core",
     "orchestrator.telemetry",
     "orchestrator.storage",
@@ -80,6 +85,7 @@ LAYERS = (
     "orchestrator.admin",
     "orchestrator.console",
     "orchestrator.serve",
+    "orchestrator.checkers",
     "orchestrator.testing",
     "orchestrator.cli",
     "loadgen.tables",
@@ -91,6 +97,8 @@ LAYERS = (
     "loadgen",
     "benchmarks",
 )
+# Their coroutines are those of a flow, which no event loop runs, and `Tx.now` is a datetime
+DRIVEN_BY_HAND = {PurePosixPath(f"orchestrator/core/{name}.py") for name in ("tx", "flow_run")}
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
 # They compare raytx with actors without it
 RIVALS = "benchmarks"
@@ -171,6 +179,7 @@ def impurities(source: Source) -> list[str]:
         f"{path} imports {name}"
         for name in imported(tree)
         if not is_part_of(name, PURE_LIBRARIES | PURE_OWN)
+        and not (path in DRIVEN_BY_HAND and name.startswith("datetime."))
     ]
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
@@ -179,7 +188,9 @@ def impurities(source: Source) -> list[str]:
                 found.append(f"{path}:{node.lineno} calls {called.id}()")
             if isinstance(called, ast.Attribute) and called.attr in CLOCK_METHODS and not node.args:
                 found.append(f"{path}:{node.lineno} reads the clock")
-        elif isinstance(node, (ast.AsyncFunctionDef, ast.Await, ast.Global)):
+        elif isinstance(node, ast.Global) or (
+            isinstance(node, (ast.AsyncFunctionDef, ast.Await)) and path not in DRIVEN_BY_HAND
+        ):
             found.append(f"{path}:{node.lineno} is no plain function of its arguments")
     return found
 

@@ -2,7 +2,8 @@
 
 A row belongs to the day (UTC) of its transaction's id. A day is created by the first turn that
 needs it, which no reader holds up. An expired day is dropped; if a few of its rows have to stay,
-such as those of a parked transaction, smaller partitions with those rows replace it.
+such as those of a parked transaction, smaller partitions with those rows replace it. If
+many stay, as those of sleeping flows do, the others are deleted instead.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 DAY_MS: Final = 86_400_000
 # A day has a whole number of the time index's buckets
 _BUCKETS_A_DAY: Final = DAY_MS // 256
+# Examining a day reads all its kept rows, of which sleeping flows can leave very many
+MANY_KEPT: Final = 1_000
+_PAUSE_MS_PER_MANY_KEPT: Final = 30_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
 
 
@@ -47,6 +51,13 @@ class Rewrites:
     def __init__(self) -> None:
         # The watermark at the last rewrite by this process, by day
         self._last_ms: dict[int, int] = {}
+        # The watermark from which a day with many kept rows is examined again
+        self._next_ms: dict[int, int] = {}
+
+    def candidates(self, days: Iterable[int], watermark_ms: int) -> list[int]:
+        """The expired days to examine now."""
+        days = expired(days, watermark_ms)
+        return [day for day in days if self._next_ms.get(day, 0) <= watermark_ms]
 
     def is_due(
         self,
@@ -60,15 +71,24 @@ class Rewrites:
         if not kept:
             self._last_ms.pop(day, None)
             return True
+        self._next_ms[day] = watermark_ms + len(kept) // MANY_KEPT * _PAUSE_MS_PER_MANY_KEPT
         is_recent = watermark_ms < self._last_ms.get(day, 0) + DAY_MS
         if not connection.rows(
-            f"SELECT txn FROM {partition} WHERE txn <> ALL(?::text[]) "
+            f"SELECT txn FROM {partition} WHERE {none_of('txn', 'text')} "
             "ORDER BY txn OFFSET ? LIMIT 1",
             [array("text", kept), len(kept) - 1 if is_recent else 0],
         ):
             return False
         self._last_ms[day] = watermark_ms
         return True
+
+
+def none_of(column: str, kind: str) -> str:
+    """The condition that a column has none of an array's values; for use in `unless_read`.
+
+    PostgreSQL 14 would compare every row with every value if this were written with `<> ALL`.
+    """
+    return f"({column} = ANY(?::{kind}[])) IS FALSE"
 
 
 def days_of(transactions: Iterable[str]) -> set[int]:
@@ -97,8 +117,14 @@ def suffix_of(connection: Connection, store: StoreEntry, day: int) -> str:
 def create_day(connection: Connection, store: StoreEntry, day: int) -> None:
     """Create a day's partitions, in the caller's transaction."""
     connection.rows("INSERT INTO days VALUES (?, ?)", [store.number, day])
+    create_partitions(connection, store, day, store.by_day)
+
+
+def create_partitions(
+    connection: Connection, store: StoreEntry, day: int, tables: Iterable[str]
+) -> None:
     suffix = suffix_of(connection, store, day)
-    for table in store.by_day:
+    for table in tables:
         # In two steps: `CREATE TABLE ... PARTITION OF` would wait for every reader
         connection.script(f"CREATE TABLE {table}{suffix} (LIKE {table})")
         _attach(connection, table, suffix, day)
@@ -106,8 +132,13 @@ def create_day(connection: Connection, store: StoreEntry, day: int) -> None:
 
 def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[str, Kept]) -> None:
     """Drop a day's partitions but for some rows of each table, in the caller's transaction."""
-    connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
     old = suffix_of(connection, store, day)
+    if _is_mostly_kept(connection, old, kept):
+        for table, (column, kind, values) in kept.items():
+            query = f"DELETE FROM {table}{old} WHERE {none_of(column, kind)}"
+            connection.rows(query, [array(kind, values)])
+        return
+    connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
     if not any(one.values for one in kept.values()):
         connection.script(f"DROP TABLE {', '.join(table + old for table in kept)}")
         connection.rows(f"DELETE FROM days {_THE_DAY}", [store.number, day])
@@ -130,8 +161,18 @@ def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[
 def unless_read(connection: Connection) -> Iterator[None]:
     """Undo the block where a reader holds a table for long: turns must not wait for an audit."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
-        connection.script("SET LOCAL lock_timeout = '200ms'")
+        # Only a custom plan can hash a large array of values
+        connection.script(
+            "SET LOCAL lock_timeout = '200ms'; SET LOCAL plan_cache_mode = force_custom_plan"
+        )
         yield
+
+
+def _is_mostly_kept(connection: Connection, suffix: str, kept: Mapping[str, Kept]) -> bool:
+    """Whether deleting the other rows is much quicker than copying the kept ones."""
+    table, (_, _, values) = next(iter(kept.items()))
+    query = f"SELECT 1 FROM {table}{suffix} OFFSET ? LIMIT 1"
+    return len(values) >= MANY_KEPT and not connection.rows(query, [3 * len(values)])
 
 
 def _attach(connection: Connection, table: str, suffix: str, day: int) -> None:

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.async_calls import (
     REPORT_AFTER_MS,
@@ -50,7 +48,6 @@ _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
-_SETTLING = msgspec.msgpack.Decoder(list[Command])
 _WANTED = {
     Kind.COMMIT: Decision.COMMIT,
     Kind.PERFORM: Decision.COMMIT,
@@ -114,7 +111,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             }
         answer = await super().call(role, method, payload)
         if method == "inquire":
-            commands = _SETTLING.decode(answer)
+            commands = COMMANDS.decode(answer).commands
             self.cluster.coverage.settled(commands)
             for command in commands:
                 # Not from here: a violation has to reach the loop, and a task would keep it
