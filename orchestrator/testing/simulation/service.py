@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.async_calls import (
     REPORT_AFTER_MS,
@@ -24,19 +22,15 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import Command, Kind, Reply, ReplyBatch, Status
+from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decision
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, REPLIES
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
-from raytx.orchestrator.testing.simulation.process import (
-    COMMANDS,
-    Message,
-    Network,
-    SimulatedProcess,
-)
+from raytx.orchestrator.testing.simulation.process import Message, Network, SimulatedProcess
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 
 if TYPE_CHECKING:
@@ -47,14 +41,13 @@ if TYPE_CHECKING:
 # How long a service waits for the answers to its questions about prepared steps
 INQUIRE_MS_MAX = 2_000
 # A sender hears of its message within this time after each thing that takes long: the batch before,
-# the message's own, a call to the outside, and the batch after that
+# the message's own, an external call, and the batch after that
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
 _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
-_REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 _WANTED = {
     Kind.COMMIT: Decision.COMMIT,
     Kind.PERFORM: Decision.COMMIT,
@@ -66,7 +59,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     """One process of a service.
 
     Attributes:
-        asked: by running call to the outside, the (transaction, step) that waits for it.
+        asked: by running external call, the (transaction, step) that waits for it.
     """
 
     def __init__(self, cluster: Network, role: str, number: int) -> None:
@@ -162,13 +155,13 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             )
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
-        """Check that the service has not ignored what has come again or is decided now."""
+        """Check that the service has not ignored a command, or held a step without asking."""
         now_ms, key = self.cluster.now_ms, (command.transaction, command.step)
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
         since_ms = now_ms if before is None else before.since_ms
         if not self.serving:
-            # The actor turns it away unless it begins to serve soon
+            # The actor rejects it unless it begins to serve soon
             since_ms = _REPORTED
         batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
         if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
@@ -182,19 +175,21 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 not is_asking
                 and held_ms
                 > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
+                # A late copy of a prepare is answered with the vote of a finished step too
+                and self.actor._store.still_open([key])  # noqa: SLF001
             ):
                 self.cluster.violation(
                     "L", f"{self.role} held {key} for {held_ms} ms and did not ask until {name}"
                 )
 
     def _silent_ms(self, since_ms: float) -> float:
-        """Return for how long the process could have done something about what came then."""
+        """Return for how long the process has been able to act since then."""
         if not self.serving:
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
 
     def answering(self, _request: Message, answer: bytes) -> str:
-        return "replies" if _REPLIES.decode(answer).replies else "nothing"
+        return "replies" if REPLIES.decode(answer).replies else "nothing"
 
     def _put(
         self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]
@@ -234,14 +229,15 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return True
 
     def calls_outside(self, task: asyncio.Task[Any], command: Command) -> None:
-        """Note that a call to the outside begins; meanwhile the step is not asked about."""
+        """Note that an external call begins; meanwhile the step is not asked about."""
         key = (command.transaction, command.step)
         self.asked[task] = key
         self._held.pop(key, None)
+        if self.cluster.calm is not None:
+            self.loop.call_soon(self.cluster.calm.calls_provider, key)
         self.loop.blocks_connections = True
 
     def called_outside(self, task: asyncio.Task[Any]) -> None:
-        """Note that a call to the outside has ended."""
         del self.asked[task]
         self.loop.blocks_connections = bool(self.asked)
 
@@ -276,7 +272,7 @@ class _Sender(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SimulatedOperation(Operation):
-    """An operation whose calls to the outside take simulated time, or are never answered."""
+    """An operation whose external calls take simulated time, or are never answered."""
 
     inner: Operation
 

@@ -14,6 +14,7 @@ from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase
 from raytx.orchestrator.testing.simulation.failure_coverage import FailureCoverage
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.outside import Outside
@@ -57,6 +58,8 @@ class World(ABC):
     power_fails = False
     # Of the process that opened the log's store last
     log_epoch = 0
+    # Set during a phase without faults
+    calm: CalmPhase | None = None
 
     def __init__(
         self, app: App, options: Options, rng: SeededRandom, decisions: Mapping[str, Decided]
@@ -97,7 +100,6 @@ class World(ABC):
             )
 
     def record_answer(self, answer: Answer) -> None:
-        """Record the answer to a caller."""
         outcome = answer.outcome
         self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
         self.coverage.caller_answered(answer)
@@ -113,5 +115,4 @@ class World(ABC):
         raise ViolationError(guarantee, text)
 
     def note(self, what: str, who: str) -> None:
-        """Add a line to the trace."""
         self.trace.append((self.now_ms, what, who))
