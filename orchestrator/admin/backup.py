@@ -54,14 +54,8 @@ _UNFINISHED: Final = ".unfinished-"
 class Backup(msgspec.Struct, frozen=True):
     """A complete backup; also the content of its `backup.json`.
 
-    Attributes:
-        source: the place that was copied.
-        taken_ms: the moment that all databases show, Unix ms.
-        transactions: how many its log has.
-        open: how many of them had not ended; `raytx up` on the backup finishes them.
-        bytes: length of the databases.
-        seconds: how long the backup took.
-        left_out: the app's data that it does not contain.
+    All databases show the moment `taken_ms` (Unix ms). `raytx up` on the backup finishes the `open`
+    transactions. `left_out` describes the app's data that the backup does not contain.
     """
 
     source: str
@@ -74,17 +68,10 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[str] = ()) -> Backup:
-    """Copy a deployment as it is at one moment.
+    """Copy a deployment as it is at one moment, without delaying it if it is running.
 
-    Args:
-        place: a deployment may run on it, and is not delayed.
-        target: the backup; a new or empty directory on a disk of this machine.
-        progress: called from time to time; see `Progress`.
-        left_out: see `Backup`.
-
-    Raises:
-        DefiniteError: E_DATA_DIR: the target cannot be used, or its disk is full; E_STORE_REFUSED:
-            a database cannot be read. Nothing is left of the backup.
+    The target is a new or empty local directory. Raises E_DATA_DIR if it is unusable or its disk is
+    full, and E_STORE_REFUSED if a database cannot be read; nothing is left of the backup then.
     """
     began_s = time.monotonic()
     with draft_of(checked_target(place.path, target, "backup"), "backup") as draft:
@@ -110,14 +97,7 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
 
 
 class _Moment(msgspec.Struct):
-    """What a data directory has at one moment.
-
-    Attributes:
-        taken_ms: when, Unix ms.
-        manifest: names its databases.
-        record: of its deployment.
-        snapshots: of its databases, the smallest first, so that each is released soon.
-    """
+    """A data directory at one moment; the smallest snapshot is first, to be released soonest."""
 
     taken_ms: int
     manifest: Manifest
@@ -231,7 +211,7 @@ def _write_marker(path: Path, backup: Backup) -> None:
 
 
 class Copied(msgspec.Struct, frozen=True):
-    """A complete copy, with the audits of the original and of itself, and what it lacks."""
+    """A complete copy, with the audits of the original and the copy, and the data left out."""
 
     source: str
     target: str
@@ -248,20 +228,12 @@ def copy_deployment(
     *,
     tables_match: bool = False,
 ) -> Copied:
-    """Audit a deployment, copy it, compare every row, and audit the copy.
+    """Audit a stopped deployment, copy it, compare every row, and audit the copy.
 
-    Args:
-        source: has a deployment that is stopped; it is only read.
-        target: a new or empty directory or schema.
-        app: the deployment's.
-        progress: called with what is being done.
-        tables_match: confirms that the target's database has the tables of each `SqlService` as
-            they were at the source's last commit.
-
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE, E_DATA_DIR, E_STORE_REFUSED, E_CONFIG; nothing is left of
-            the copy.
-        IndefiniteError: E_UNREACHABLE; the copy is complete and unchecked, or not there.
+    The target is a new or empty directory or schema. `tables_match` confirms that its database has
+    the tables of each `SqlService` as they were at the source's last commit. After a
+    `DefiniteError` nothing is left of the copy. After E_UNREACHABLE it is either complete and
+    unchecked, or absent.
     """
     if source.running() is not None:
         raise DefiniteError(
@@ -304,7 +276,7 @@ def own_tables_of(app: App) -> list[str]:
 
 @contextmanager
 def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Iterator[None]:
-    """Give an empty place all that another one has; that is undone where the block fails."""
+    """Fill an empty data location from another one; this is undone if the block fails."""
     # Before the log: otherwise it could count outcomes as sent that the copy has yet to decide
     webhooks = source.read_note(WEBHOOKS)
     with source.read_all() as snapshots:
@@ -332,7 +304,7 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
 
 
 def _same_tables(source: Place, target: Place) -> bool:
-    """Whether handlers find the same tables at both places: their URLs differ only in `schema`."""
+    """Whether handlers see the same tables at both locations: the URLs differ only in `schema`."""
     one, other = find_url(source.data), find_url(target.data)
     return one is not None and other is not None and one.conninfo == other.conninfo
 
@@ -349,7 +321,7 @@ def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
 
 @contextmanager
 def _draft(source: Place, target: Place) -> Iterator[Place]:
-    """The place to fill: a database has transactions, a directory is renamed once complete."""
+    """The location to fill: a database uses a transaction, and a directory is renamed when done."""
     if target.is_shared:
         yield target
     else:
@@ -439,7 +411,7 @@ def draft_of(target: Path, what: str) -> Iterator[Path]:
 
 
 def unfinished_backups(folder: Path) -> list[Path]:
-    """What killed backups and copies have left in a folder."""
+    """The drafts that killed backups and copies have left in a folder."""
     return [
         path
         for path in sorted(folder.glob(f"*{_UNFINISHED}*"))

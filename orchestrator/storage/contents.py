@@ -1,6 +1,6 @@
-"""All that a store holds, table by table, in the form in which any engine can load it.
+"""The contents of a store, table by table, in a form that any engine can load.
 
-Who owned the store, and how many commits it had, is not part of that.
+They do not include the store's owner or its number of commits.
 """
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
@@ -32,7 +32,7 @@ CHUNK_ROWS: Final = 500
 
 
 class Table(NamedTuple):
-    """A table, with the columns that all engines have, and those that it is sorted by."""
+    """A table, with the columns that all engines share and its sort key."""
 
     name: str
     columns: str
@@ -76,7 +76,7 @@ _META: Final = (
 
 
 def chunks_of(kind: str, snapshot: Snapshot) -> Iterator[tuple[Table, list[Columns]]]:
-    """All rows of a store, some at a time."""
+    """All rows of a store, in chunks."""
     for table in _LOG if kind == LOG_KIND else _SERVICE:
         rows = snapshot.stream(
             f"SELECT {table.columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"

@@ -11,12 +11,10 @@ from raytx.orchestrator.storage.postgres.url import find_url
 
 
 def place_at(data: Path | str) -> Place:
-    """Return the place that a path or a URL names; nothing is opened yet.
+    """Return the data location that a path or a URL names, without opening anything.
 
-    Both `Place.data` and `Place.path` name their place again.
-
-    Raises:
-        DefiniteError: E_DATA_DIR, the URL is wrong; E_CONFIG, the driver is not installed.
+    `Place.data` and `Place.path` both name the same location again. Raises E_DATA_DIR for an
+    invalid URL, and E_CONFIG if the driver is not installed.
     """
     url = find_url(data)
     if url is None:

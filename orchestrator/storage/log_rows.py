@@ -1,7 +1,7 @@
-"""The rows of the transaction log: how they are encoded, and the queries that read them.
+"""The encoding of the transaction log's rows, and the queries that read them.
 
-The table `records` has every fact of the log. The other tables are indexes over it, but for
-`acts`: it has what operators did, numbered without gaps, and outlives their transactions.
+The table `records` holds every fact of the log, and the other tables index it. The exception is
+`acts`: it holds operator actions, numbered without gaps, and outlives their transactions.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Envelope(Wire, frozen=True):
 
 
 class StoredAct(msgspec.Struct, frozen=True):
-    """An operator action from the log; `stored_ms` is when the log stored it, Unix ms."""
+    """An operator action; `stored_ms` is when the log stored it, in Unix ms."""
 
     number: int
     stored_ms: int
@@ -75,17 +75,12 @@ _DECODER = msgspec.msgpack.Decoder(Envelope)
 
 
 def encode_record(sequence: int, at_ms: int, record: Record) -> tuple[int, int, bytes]:
-    """The row of a record."""
     data = _ENCODER.encode(Envelope(RECORD_SCHEMA, at_ms, record))
     return sequence, crc_of(sequence, data), data
 
 
 def decode_record(data: bytes) -> Envelope:
-    """Decode a stored record.
-
-    Raises:
-        ValueError: it is not a record, or of a newer schema than this program knows.
-    """
+    """Raises ValueError if the data is not a record, or has a newer schema."""
     if type(data) is not bytes:
         raise ValueError(f"it is a {type(data).__name__}, not bytes")
     envelope = _DECODER.decode(data)
@@ -102,7 +97,7 @@ def is_whole(sequence: int, crc: object, data: object) -> bool:
 
 
 def crc_of(sequence: int, data: bytes) -> int:
-    """CRC-32 of sequence and data, so that a record in the place of another is noticed too."""
+    """The checksum covers the sequence too, so that a misplaced record is detected."""
     return zlib.crc32(data, sequence & 0xFFFFFFFF)
 
 
@@ -126,7 +121,7 @@ def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction
     resolved = load_resolved(sql, transactions)
     history = _parked_records(sql, [one.begun.transaction for one in found if not one.ended_ms])
     waits = _waits_in(history)
-    # An operator's retry removes the mark, and a copy of the data knows of the loss only by it
+    # A retry unparks the step, but in a copy of the data its record is the only sign of the loss
     held = {one.transaction for one in history if one.code == ErrorCode.FAILOVER}
     if not (resolved or waits or held or flows):
         return found
@@ -185,14 +180,13 @@ def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:
 
 
 def as_decided(data: bytes) -> Decided:
-    """Decode a stored decision."""
     record = decode_record(data).record
     assert isinstance(record, Decided)
     return record
 
 
 def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
-    """By step, the record that parked it, for the steps of a transaction that are parked now."""
+    """The latest Parked record of each step that is still parked."""
     parked: dict[str, Parked] = {}
     for _, data in parking_rows(sql, transaction):
         record = decode_record(data).record
@@ -241,7 +235,7 @@ def parking_rows(sql: Sql, transaction: str) -> list[tuple[int, bytes]]:
 
 
 def load_resolved(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Resolved]]:
-    """By transaction, the steps that an operator resolved and whose ledgers have yet to agree."""
+    """The resolutions that the ledgers have not confirmed yet, by transaction."""
     found: dict[str, list[Resolved]] = {}
     rows = sql.rows_in(
         "SELECT s.sequence, r.data FROM resolutions s JOIN records r ON r.sequence = s.sequence "
@@ -256,7 +250,7 @@ def load_resolved(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Resol
 
 
 def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:
-    """By key, the id of the transaction that it is bound to, for the keys that the log knows."""
+    """Map the idempotency keys that the log knows to their transactions."""
     rows = sql.rows_in(
         "SELECT r.data FROM keys k JOIN records r ON r.sequence = k.begun_sequence "
         "WHERE k.digest IN",
@@ -266,32 +260,30 @@ def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:
 
 
 def digest_of_key(key: str) -> bytes:
-    """A key's BLAKE2b digest of 16 bytes."""
     digest = _KEY_HASH.copy()
     digest.update(key.encode())
     return digest.digest()
 
 
 def load_pauses(sql: Sql, version: int) -> Pauses:
-    """Everything that is paused; `version` is the meta value "pauses_version"."""
+    """`version` is the meta value "pauses_version"."""
     rows = sql.rows("SELECT data FROM pauses ORDER BY saga, service")
     return Pauses(version, [_PAUSE.decode(data) for (data,) in rows])
 
 
 def stored_act(number: int, data: bytes) -> StoredAct:
-    """Decode a row of the table `acts`."""
     envelope = decode_record(data)
     assert isinstance(envelope.record, Act)
     return StoredAct(number, envelope.at_ms, envelope.record)
 
 
 class TimeIndex:
-    """Finds the new rows of `facets`, the index by saga, outcome, code and service.
+    """Computes the new rows of `facets`, the index by saga, outcome, code and service.
 
-    A row for each transaction would make every append slower. So there is one for each term
-    ("saga shop", "code E_TIMEOUT") and each bucket of 256 ms in which any transaction has it.
-
-    It remembers what it has returned: after a failed commit or a purge, a new one must replace it.
+    One row per transaction would slow down every append. Instead, there is one row for each term
+    ("saga shop", "code E_TIMEOUT") and each 256 ms bucket in which any transaction has that term.
+    An instance remembers the rows that it has returned, so replace it after a failed commit or a
+    purge.
     """
 
     def __init__(self) -> None:
@@ -301,7 +293,6 @@ class TimeIndex:
         self._fresh: list[tuple[str, str]] = []
 
     def add(self, term: str, transaction: str) -> None:
-        """Note that a transaction has a term."""
         bucket = transaction[:BUCKET_DIGITS]
         if self._latest.get(term) == bucket:
             return
@@ -319,22 +310,19 @@ class TimeIndex:
 
 
 def saga_term(saga: str) -> str:
-    """The index term of a saga's transactions."""
     return f"saga {saga}"
 
 
 def code_term(code: str) -> str:
-    """The index term of transactions that aborted with this code."""
     return f"code {code}"
 
 
 def service_term(service: str) -> str:
-    """The index term of transactions that aborted at this service."""
     return f"service {service}"
 
 
 def index_terms(sql: Sql, after: str = "", end: str = "~") -> Iterator[str]:
-    """All terms of the time index between two texts, with one look-up each."""
+    """All terms of the time index between two strings, at one lookup per term."""
     query = "SELECT facet FROM facets WHERE facet > ? AND facet < ? ORDER BY facet LIMIT 1"
     while after := sql.value(query, (after, end)):
         yield after

@@ -1,4 +1,4 @@
-"""The place of a deployment: where its stores are, and its directory on this machine."""
+"""A deployment's data location: its stores, and its directory on this machine."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 DIRECTORY_SCHEMA = 1
 # A process that only checks whether the lock is held takes it for a moment.
 LOOK_S_MAX = 0.1
-# The note of how far `raytx serve` has sent the outcomes
+# Records which outcomes `raytx serve` has sent
 WEBHOOKS = "webhooks.json"
 # The file with the number of the next sample of `raytx load`
 NEXT_SAMPLE = "next_sample"
@@ -47,14 +47,12 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 class Loss(NamedTuple):
-    """A failover or a restore after which the database lacked confirmed commits, or may have.
+    """A failover or a restore that lost confirmed commits, or may have.
 
-    Attributes:
-        at_ms: when it was noticed, Unix ms.
-        kept_ms: the time of the last commit that the database had, Unix ms.
-        turns: commits of the log and the services that are lost.
-        decisions: in those commits; callers may have got these outcomes.
-        is_counted: whether the log's actor lived to count them; if not, there may be more.
+    It was noticed at `at_ms`, and the last surviving commit is from `kept_ms` (both Unix ms).
+    `turns` counts the lost commits of the log and the services. `decisions` counts the decisions in
+    them, whose outcomes callers may have received. Unless `is_counted`, the log's actor did not
+    survive to count them, and there may be more.
     """
 
     at_ms: int
@@ -64,17 +62,14 @@ class Loss(NamedTuple):
     is_counted: bool
 
     def is_recent(self, now_ms: int, days: int = 1) -> bool:
-        """Whether it was noticed within so many days."""
         return now_ms - self.at_ms < days * 86_400_000
 
 
 class StepDefinition(msgspec.Struct, frozen=True):
     """The parts of a step that must not change while its saga's version has open transactions.
 
-    Attributes:
-        service, operation: what it runs.
-        after: the steps that it comes after, sorted; None if an earlier release deployed it.
-        kind: "after_commit", or the kind of its handlers; None likewise.
+    `after` is sorted. `kind` is "after_commit" or the kind of its handlers. Both are None if an
+    earlier release deployed the step.
     """
 
     service: str
@@ -91,13 +86,10 @@ class SagaDefinition(msgspec.Struct, frozen=True):
 
 
 class Definitions(msgspec.Struct, frozen=True):
-    """The sagas of an app, and the identity of the code that defines them.
+    """The sagas of an app by `name version`, and the identity of the code that defines them.
 
-    Attributes:
-        app: import path of the app.
-        code: name of its copy; "" without one.
-        source: digest of the packages that define it; None if an earlier release deployed it.
-        sagas: by `name version`.
+    `code` names the app's copy ("" without one). `source` is a digest of the packages that define
+    the app, or None if an earlier release deployed it.
     """
 
     app: str
@@ -110,74 +102,54 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     """`deployment.json`: the deployment that runs on the directory, or ran there last.
 
     Other processes need it to attach to the deployment, or to clean up after it.
-
-    Attributes:
-        schema: of this record.
-        protocol: version of the messages that the deployment understands.
-        state: "starting", "serving" or "stopped".
-        namespace: Ray namespace of its actors.
-        run: changes at every start.
-        app: import path of the app.
-        app_path: entries of sys.path that the app is imported from.
-        settings: of the deployment.
-        owner: the process that holds the directory's lock.
-        keeper: whether the owner is a supervisor (`raytx up`), not a program that embeds the
-            deployment.
-        services: names of the app's services.
-        shards: how many there are.
-        address: of Ray's GCS.
-        own_head: whether raytx started the Ray head.
-        token_path: file with Ray's authentication token; "" = as the environment says.
-        temp_dir: private directory of the own head.
-        dashboard: address of Ray's dashboard.
-        processes: those of the own head when it began to serve.
-        warnings: for the user of the deployment.
-        gateway: where clients connect, while it serves.
-        input_shapes: of every saga's input, see `shape_of`.
-        servers: pids of the own head's GCS and raylet, by name.
-        code: name of the copy of the app's code that runs, see `DeployedCode`; "" = none.
-        reload_error: why the code of the last `raytx reload` does not run.
-        host: name of the owner's machine.
-        on_cluster: whether it outlives its owner: its place is shared, and any supervisor of a Ray
-            cluster keeps it running until `raytx down`.
-        code_before: on a cluster, the copy to run if `code` does not start.
-        nodes: on a cluster, how many could run actors when the deployment was started.
-        definitions: of the last run that served, under which transactions may have begun.
     """
 
     schema: int
+    # Version of the messages that the deployment understands
     protocol: int
+    # "starting", "serving" or "stopped"
     state: str
     namespace: str
+    # Changes at every start
     run: str
     app: str
     app_path: list[str]
     settings: dict[str, Any]
+    # Holds the directory's lock
     owner: ProcessId
+    # The owner is a supervisor (`raytx up`), not a program that embeds the deployment
     keeper: bool
     services: list[str]
     shards: int
+    # Of Ray's GCS
     address: str = ""
+    # Whether raytx started the Ray head, which `temp_dir`, `processes` and `servers` describe
     own_head: bool = False
+    # The file with Ray's authentication token; "": as the environment says
     token_path: str = ""
     temp_dir: str = ""
     dashboard: str = ""
     processes: list[ProcessId] = []
     warnings: list[str] = []
     gateway: Address | None = None
+    # See `shape_of`
     input_shapes: dict[str, dict[str, dict[str, list[str]]]] = {}
     servers: dict[str, int] = {}
+    # Names the running copy of the app's code, if there is one
     code: str = ""
     reload_error: str = ""
     host: str = ""
+    # It outlives its owner: any supervisor of its Ray cluster keeps it running until `raytx down`
     on_cluster: bool = False
+    # On a cluster: the copy to run if `code` does not start, and the usable nodes at the start
     code_before: str = ""
     nodes: int = 0
+    # Of the last run that served, under which transactions may have begun
     definitions: Definitions | None = None
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:
-    """The record of a deployment that has ended; it keeps app and settings for the next start."""
+    """The record after a stop; it keeps the app and the settings for the next start."""
     return msgspec.structs.replace(
         record,
         state="stopped",
@@ -193,7 +165,7 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
 
 
 def of_copy(record: DeploymentRecord) -> DeploymentRecord:
-    """The record in a copy of the data: the original's actors are not for it to use or to end."""
+    """The record for a copy of the data, which must not use or stop the original's actors."""
     return msgspec.structs.replace(stopped(record), namespace="")
 
 
@@ -203,15 +175,15 @@ def starting_again(record: DeploymentRecord) -> DeploymentRecord:
 
 
 class Place(ABC):
-    """Where a deployment keeps its data; `place_at` makes one from `--data`.
+    """Where a deployment keeps its data; `place_at` creates one from `--data`.
 
-    Args:
-        path: see below; it need not exist.
+    `data` is the value for `--data` on any machine that can reach it, and never contains a
+    password. `path` is its directory on this machine, with the lock, the event logs and
+    `deployment.json`; it need not exist. If `is_shared`, the stores are on a server, so actors may
+    run on any machine.
 
-    Attributes:
-        data: names the place for `--data`, on any machine that can reach it; never with a password.
-        path: its directory on this machine, with the lock, event logs and `deployment.json`.
-        is_shared: whether its stores are on a server, so that actors may run on any machine.
+    Methods raise E_DATA_DIR if the directory is unusable, E_STORE_REFUSED if a store is missing,
+    damaged or replaced, and E_UNREACHABLE if the server does not answer.
     """
 
     is_shared = False
@@ -239,41 +211,22 @@ class Place(ABC):
     def create_stores(
         self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
     ) -> Manifest:
-        """Create the stores that an app never had, and check those that it had; under the lock.
+        """Create the missing stores of the log and these services, and check the others.
 
-        Args:
-            services: names of the app's; each has a store, and so has the log.
-            progress: called with what is being created.
-
-        Returns:
-            The manifest, durable.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED where a store that existed is missing or is another one;
-                E_DATA_DIR.
+        Call it under the lock. The returned manifest is durable.
         """
 
     @abstractmethod
     def open_log(self, run: str) -> LogTables:
-        """Become the owner of the log's store, for a run of the deployment.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED.
-            StoreError: try again.
-        """
+        """Become the owner of the log's store for one run; a `StoreError` can be retried."""
 
     @abstractmethod
     def open_service(self, name: str, run: str) -> ServiceTables:
-        """Become the owner of a service's store; errors as of `open_log`."""
+        """Become the owner of a service's store for one run; a `StoreError` can be retried."""
 
     @abstractmethod
     def read_log(self) -> Snapshot:
-        """Take a snapshot of the log's store.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED.
-            IndefiniteError: E_UNREACHABLE, its server does not answer.
-        """
+        """Take a snapshot of the log's store."""
 
     def read_log_of_any_release(self) -> Snapshot:
         """Like `read_log`, also for a log that no start has migrated yet; it may lack indexes."""
@@ -281,21 +234,21 @@ class Place(ABC):
 
     @abstractmethod
     def read_service(self, name: str) -> Snapshot:
-        """Take a snapshot of a service's store; errors as of `read_log`."""
+        """Take a snapshot of a service's store."""
 
     @abstractmethod
     def read_all(self) -> AbstractContextManager[Mapping[str, Snapshot]]:
         """Snapshots of all stores by kind, the log's first.
 
-        They show one moment if the place is shared, or if nothing runs on it.
+        They show a single moment if the location is shared, or if nothing runs on it.
         """
 
     @abstractmethod
     def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
-        """Create the stores of an empty place with the content of another one's `read_all`."""
+        """Create the stores of an empty location from another location's `read_all`."""
 
     def unload(self) -> None:  # noqa: B027 - a directory is loaded as a draft, which is removed
-        """Remove what `load` has just created."""
+        """Remove the stores that `load` has just created."""
 
     @abstractmethod
     def read_note(self, name: str) -> Any:
@@ -309,13 +262,10 @@ class Place(ABC):
         """Let only actors of this run open the stores from now on."""
 
     def hold(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
-        """Keep other machines from starting a deployment here, until `release`; under the lock.
+        """Keep other machines from starting a deployment here until `release`.
 
-        Args:
-            must_stop: called by another thread when another machine stops the deployment.
-
-        Raises:
-            DefiniteError: E_DATA_DIR_IN_USE.
+        Call it under the lock; it raises E_DATA_DIR_IN_USE. Another thread calls `must_stop` when
+        another machine stops the deployment.
         """
 
     def release(self) -> None:  # noqa: B027 - as above
@@ -329,15 +279,11 @@ class Place(ABC):
         return None
 
     def losses(self) -> list[Loss]:
-        """What failovers and restores have lost, the oldest first."""
+        """The losses of failovers and restores, oldest first."""
         return []
 
     def check_location(self) -> list[str]:
-        """Return warnings about where the stores lie.
-
-        Raises:
-            DefiniteError: E_DATA_DIR, new stores would not be safe there.
-        """
+        """Return warnings about the location; raises if new stores would not be safe there."""
         return []
 
     def without_reserve(self, services: Iterable[str]) -> list[str]:  # noqa: ARG002 - for engines that reserve space
@@ -345,11 +291,9 @@ class Place(ABC):
         return []
 
     def prepare(self) -> None:
-        """Create the directory (0700) where it is missing, and check that it can be written.
+        """Create the directory (0700) if it is missing, and check that it is writable.
 
-        Raises:
-            DefiniteError: E_DATA_DIR, with what to do. A new directory on a file system that is not
-                safe for its databases is refused before anything is created.
+        A new directory on an unsafe file system is refused before anything is created.
         """
         if self.path.exists() and not self.path.is_dir():
             raise _bad_directory(self.path, "it is a file; name a directory")
@@ -367,13 +311,9 @@ class Place(ABC):
             ) from None
 
     def lock(self, passed_on: int | None = None) -> DirectoryLock:
-        """Lock the directory: one deployment runs on it at a time.
+        """Lock the directory, or raise E_DATA_DIR_IN_USE with the process that holds it.
 
-        Args:
-            passed_on: a file descriptor from `DirectoryLock.pass_on` that holds the lock already.
-
-        Raises:
-            DefiniteError: E_DATA_DIR_IN_USE, naming the process that holds it; E_DATA_DIR.
+        `passed_on` is a file descriptor from `DirectoryLock.pass_on` that already holds the lock.
         """
         return DirectoryLock(self.path / "lock", passed_on)
 
@@ -392,30 +332,18 @@ class Place(ABC):
         return False
 
     def record(self) -> DeploymentRecord | None:
-        """The record of the deployment that runs here, or ran here last.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
+        """The record of the deployment that runs here, or ran here last."""
         return self._read(self._record_path, DeploymentRecord)
 
     def settings(self) -> dict[str, Any]:
-        """Settings of the last deployment, as defaults of the next one, without simulated failures.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
+        """The last deployment's settings, without simulated failures, as defaults for the next."""
         record = self.record()
         known = Settings.model_fields.keys() - {"faults"}
         found = record.settings if record else {}
         return {name: value for name, value in found.items() if name in known}
 
     def running(self) -> DeploymentRecord | None:
-        """The record of the deployment that starts or serves here; None where its owner has ended.
-
-        Raises:
-            DefiniteError: E_DATA_DIR.
-        """
+        """The record of the deployment that starts or serves here; None if its owner has exited."""
         record = self.record()
         if record is None or record.state == "stopped" or not is_alive(record.owner):
             return None
@@ -447,15 +375,7 @@ class Place(ABC):
 
 
 class DirectoryLock:
-    """The lock of a data directory: an flock, held until `release` or the end of the process.
-
-    Args:
-        path: the lock file; created (0600) where it is missing.
-        passed_on: file descriptor that holds the lock already.
-
-    Raises:
-        DefiniteError: E_DATA_DIR_IN_USE, naming the process that holds it; E_DATA_DIR.
-    """
+    """The flock on a data directory, held until `release` or until the process exits."""
 
     def __init__(self, path: Path, passed_on: int | None = None) -> None:
         if passed_on is not None:
@@ -474,7 +394,6 @@ class DirectoryLock:
             raise
 
     def release(self) -> None:
-        """Release the lock."""
         os.close(self._fd)
 
     def pass_on(self) -> int:
@@ -517,11 +436,7 @@ def directory_errors(path: Path) -> Any:
 
 
 def write_durably(path: Path, value: object) -> None:
-    """Replace a JSON file (0600) of a data directory, atomically and durably.
-
-    Raises:
-        DefiniteError: E_DATA_DIR.
-    """
+    """Replace a JSON file (0600) of a data directory, atomically and durably."""
     with directory_errors(path.parent):
         # mkstemp creates the file with mode 0600.
         fd, draft = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
@@ -542,13 +457,10 @@ def write_durably(path: Path, value: object) -> None:
 
 
 class Address(msgspec.Struct, frozen=True):
-    """Where a process that learnt of an actor through Ray can connect to it.
+    """Where a process that has found an actor through Ray can connect to it.
 
-    Attributes:
-        incarnation: of the actor.
-        token: sent in the `Handshake`.
-        path: of an abstract Unix socket, for processes on the same host; "" = none.
-        host, port: of a TCP socket, for the others.
+    Processes on the same host use the abstract Unix socket at `path` ("" if there is none), and
+    others use TCP. `token` is sent in the `Handshake`.
     """
 
     incarnation: str

@@ -1,4 +1,4 @@
-"""What an owner reads of its store, in the SQL that SQLite and PostgreSQL have in common."""
+"""An owner's reads of its store, in the SQL that SQLite and PostgreSQL have in common."""
 
 # ruff: noqa: S608 - queries are made of constants; `tables.py` explains the methods
 
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.core.records import Act, StoredTransaction
 
-# So many of the newest records are checked when the log is opened.
+# This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
-# Deletes up to so many operator actions before a time; the newest one stays for its number.
+# Deletes a limited number of operator actions before a time; the newest one stays for its number.
 FORGET_ACTS: Final = (
     "DELETE FROM acts WHERE number IN (SELECT number FROM acts WHERE at_ms < ? "
     "AND number < (SELECT MAX(number) FROM acts) ORDER BY number LIMIT ?)"
@@ -77,8 +77,6 @@ def load_lock_rows(sql: Sql, transactions: Sequence[str] | None = None) -> list[
 
 
 class SqlServiceTables(ServiceTables):
-    """The reads of a service's owner."""
-
     sql: Sql
 
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
@@ -122,8 +120,6 @@ class SqlServiceTables(ServiceTables):
 
 
 class SqlLogTables(LogTables):
-    """The reads of the log's owner."""
-
     sql: Sql
     # Makes the engine find the open transactions by their index
     _OPEN_HINT = ""
@@ -172,11 +168,7 @@ class SqlLogTables(LogTables):
         return [stored_act(*row).act for row in rows]
 
     def _check_tail(self) -> None:
-        """Check that the newest records are complete and undamaged; the audit checks the others.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED, naming the record.
-        """
+        """Check that the newest records are complete and undamaged; the audit checks the others."""
         for name in _NUMBERS:
             if type(self.meta(name)) is not int:
                 raise self.damaged(f"it is damaged: its meta value {name!r} is {self.meta(name)!r}")

@@ -1,7 +1,8 @@
-"""The port between the rules of log and services and the engine that stores their data.
+"""The port between the rules of the log and the services, and the engine that stores their data.
 
-A *store* is the data of the log, or of one service. One process owns it and writes it in *turns*:
-`begin`, reads, one `write` with all changes, `commit`. Any process may read a `Snapshot` of it.
+A *store* is the data of the log or of one service. One process owns it, and writes it in *write
+transactions*: `begin`, reads, one `write` with all changes, and `commit`. Any process may read a
+`Snapshot` of it.
 """
 
 from __future__ import annotations
@@ -66,19 +67,19 @@ _SURROGATES: Final = range(0xD800, 0xE000)
 
 
 class StoreError(OSError):
-    """A store failed. The outcome of a commit is unknown: its owner must end without answering."""
+    """A store failed. A commit's outcome is unknown, so the owner must exit without answering."""
 
 
 class StoreFullError(StoreError):
-    """A store has no room; nothing was stored, and the same may be tried again."""
+    """A store is full; nothing was stored, and the same write may be retried."""
 
 
 class StoreUnavailableError(StoreError):
-    """A store cannot be opened, since its server does not answer; try again."""
+    """A store cannot be opened because its server does not answer; retry."""
 
 
 class SupersededError(Exception):
-    """This process no longer owns its store: it must end without answering."""
+    """This process no longer owns its store, and must exit without answering."""
 
 
 def service_kind(service: str) -> str:
@@ -118,17 +119,11 @@ def key_range(prefix: str, after: str | None) -> tuple[str, str | None]:
 
 
 class Tables(ABC):
-    """A store, open for its owner; used from one thread at a time.
+    """A store, open for its owner; use it from one thread at a time.
 
-    Every method may raise `StoreError` and `SupersededError`.
-
-    Attributes:
-        name: where the store is, for messages.
-        uuid: of the store; it never changes.
-        epoch: of this owner; it rises at every opening.
-        restarts: earlier openings in this run.
-        commit_ms: how long commits took.
-        is_remote: whether each call is a round trip to a server, which it waits for if need be.
+    Every method may raise `StoreError` and `SupersededError`. The `uuid` never changes, `epoch`
+    rises at every opening, and `restarts` counts the earlier openings in this run. If `is_remote`,
+    each call is a round trip, and waits for the server if that is unavailable.
     """
 
     name: str
@@ -140,15 +135,15 @@ class Tables(ABC):
 
     @abstractmethod
     def begin(self) -> None:
-        """Start a turn."""
+        """Start a write transaction."""
 
     @abstractmethod
     def commit(self) -> None:
-        """Make the turn durable, all of it or nothing, if this process still owns the store."""
+        """Commit atomically and durably, if this process still owns the store."""
 
     @abstractmethod
     def rollback(self) -> None:
-        """Drop the turn, if one is open."""
+        """Discard the write transaction, if one is open."""
 
     @abstractmethod
     def meta(self, name: str, default: Any = None) -> Any:
@@ -156,52 +151,48 @@ class Tables(ABC):
 
     @abstractmethod
     def damaged(self, reason: str) -> DefiniteError:
-        """E_STORE_REFUSED for damaged content, with what to do about it."""
+        """E_STORE_REFUSED for damaged content, with the remedy."""
 
     @abstractmethod
     def close(self) -> None:
-        """Drop an open turn, and give the store up."""
+        """Discard an open write transaction, and release the store."""
 
     def confirm(self) -> None:  # noqa: B027 - a local owner learns of its successor in `begin`
         """Check that this process still owns the store, before it answers without a commit."""
 
     def has_room(self, now_ms: int) -> bool:  # noqa: ARG002 - for engines that reserve space
-        """Whether new work may begin; `now_ms` is of any clock."""
+        """Whether new work may begin; `now_ms` may come from any clock."""
         return True
 
     def make_room(self, error: StoreFullError) -> bool:  # noqa: ARG002 - as above
-        """Release reserved space; returns whether a turn that begins nothing new may be tried."""
+        """Release reserved space; returns whether work that begins nothing may be retried."""
         return False
 
     @property
     def sequence(self) -> int:
-        """The number of commits, where an older copy may replace this store alone; else 0."""
+        """The number of commits, if an older copy could replace this store alone; otherwise 0."""
         return 0
 
     @property
     def size_bytes(self) -> int:
-        """How much room the store takes; may be read from any thread."""
+        """May be read from any thread."""
         return 0
 
     @property
     def waiting_for(self) -> str:
-        """Why the present call waits for its server, else ""; may be read from any thread."""
+        """Why the current call is waiting for the server, or ""; may be read from any thread."""
         return ""
 
 
 class ServiceChanges(msgspec.Struct):
-    """What one turn of a service writes; no key stands twice in it.
+    """The rows of one write transaction of a service; no key appears twice in a list.
 
-    Attributes:
-        new: ledger rows, as `LEDGER_COLUMNS`.
-        replaced: ledger rows that take the place of stored ones.
-        finished: (state, attempts, finished_ms, crc, txn, step) of stored ledger rows.
-        values: (key, value, crc) of the state.
-        deleted: (key,) of the state.
-        epochs: (partition, epoch).
-        meta: (name, value).
-        unlocked: (txn, step) of lock rows to delete, if they exist.
-        locked: from `lock_row`; each replaces its step's row, after the deletions.
+    - `new`, `replaced`: ledger rows, as `LEDGER_COLUMNS`
+    - `finished`: (state, attempts, finished_ms, crc, txn, step) of stored ledger rows
+    - `values`, `deleted`: (key, value, crc) and (key,) of the state
+    - `epochs`, `meta`: (partition, epoch) and (name, value)
+    - `unlocked`: (txn, step) of lock rows to delete, if they exist
+    - `locked`: results of `lock_row`; each replaces its step's row, after the deletions
     """
 
     new: list[Columns] = []
@@ -216,17 +207,14 @@ class ServiceChanges(msgspec.Struct):
 
 
 class ServiceTables(Tables):
-    """The ledger, the state and the epochs of one service.
+    """The ledger, the state, the lock rows and the epochs of one service."""
 
-    Attributes:
-        key_length_max: how many characters a key of the state may have.
-    """
-
+    # In characters
     key_length_max = ANY_LENGTH
 
     @abstractmethod
     def write(self, changes: ServiceChanges) -> None:
-        """Add the changes to the turn, once, after its reads."""
+        """Add the changes to the write transaction; call it once, after the reads."""
 
     @abstractmethod
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
@@ -269,15 +257,13 @@ class ServiceTables(Tables):
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         """Delete some ledger rows that began before the watermark and are not open or exempt.
 
-        It is called at the beginning of every turn; the rows stay until that turn is durable.
-
-        Returns:
-            Whether the turn has to be committed for it.
+        It is called at the start of every write transaction, and the rows stay until that is
+        durable. Returns whether the purge needs a commit.
         """
 
 
 class LogChanges(msgspec.Struct):
-    """What one turn of the log writes, in this order; no key stands twice in a list.
+    """The rows of one write transaction of the log, in order; no key appears twice in a list.
 
     Attributes:
         records: (sequence, crc, data, txn).
@@ -294,7 +280,7 @@ class LogChanges(msgspec.Struct):
         ended: (state, sequence, ended_ms, txn).
         recovered: (recoveries, taken_sequence, txn).
         parkings: (txn, sequence) of Parked, Resolved and Act records.
-        resolutions: (txn, step, sequence, awaited), new or in the place of a stored one.
+        resolutions: (txn, step, sequence, awaited), new or replacing a stored one.
         settled: (txn, step) of resolutions with which the ledger agrees now.
         acts: (number, txn, at_ms, crc, data).
         facets: (term, bucket) of the time index; it may have them already.
@@ -341,13 +327,9 @@ class Owner(NamedTuple):
 
 
 class ShardProgress(NamedTuple):
-    """The newest incarnation of a shard.
+    """The newest incarnation of a shard, and the highest append processed from it.
 
-    Attributes:
-        run: of the deployment.
-        incarnation: of the shard.
-        takes: incarnations that took partitions in this run.
-        last_sequence: the highest append processed from this incarnation.
+    `takes` counts the incarnations that have taken partitions in this run.
     """
 
     run: str
@@ -357,18 +339,11 @@ class ShardProgress(NamedTuple):
 
 
 class OpenTransaction:
-    """What the log keeps in memory of a transaction that has not ended.
+    """The log's in-memory state of a transaction that has not ended.
 
-    Attributes:
-        partition: of the transaction.
-        last_sequence: of its newest record.
-        decided: the decision, once there is one.
-        parked: by step, the record that says why it is parked.
-        resolved: by step, an operator's resolution with which its ledger has not agreed.
-        recoveries: how often it was taken over in a row without a new record.
-        taken_sequence: the log's last record when it was taken over last.
-        stages: how many a flow has logged.
-        has_slept: whether it is a flow that was woken at least once.
+    `parked` and `resolved` hold records by step; a resolution stays until its ledger agrees.
+    `recoveries` counts consecutive takeovers without a new record, and `taken_sequence` is the
+    log's last record at the latest takeover. `stages` and `has_slept` describe a flow.
     """
 
     __slots__ = (
@@ -410,16 +385,11 @@ class OpenTransaction:
 
 
 class LogMemory(NamedTuple):
-    """What the log's owner keeps in memory.
+    """The in-memory state of the log's owner.
 
-    Attributes:
-        open: transactions that have not ended and do not sleep, by id.
-        unsettled: those that have ended while a ledger has yet to agree with a resolution.
-        owners: by partition.
-        shards: by number.
-        stores: uuid and number of commits, by service.
-        pauses: what is paused.
-        last_act: the number of the newest operator action.
+    `open` has the transactions that have not ended and do not sleep. `unsettled` has those that
+    have ended while a ledger has yet to agree with a resolution. `stores` has the uuid and the
+    number of commits of each service.
     """
 
     open: dict[str, OpenTransaction]
@@ -441,19 +411,15 @@ class LogTables(Tables):
 
     @abstractmethod
     def write(self, changes: LogChanges) -> None:
-        """Add the changes to the turn, once, after its reads."""
+        """Add the changes to the write transaction; call it once, after the reads."""
 
     @abstractmethod
     def recover(self) -> LogMemory:
-        """Read what the owner keeps in memory; that takes no longer with a long history.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED, it is damaged.
-        """
+        """Read the owner's in-memory state, in a time that does not grow with the history."""
 
     @abstractmethod
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
-        """By idempotency key, the id of its transaction, for the keys that the log knows."""
+        """Map the idempotency keys that the log knows to their transactions."""
 
     @abstractmethod
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
@@ -471,30 +437,23 @@ class LogTables(Tables):
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
-        """What operators did to these transactions."""
+        """The operator actions on these transactions."""
 
     @abstractmethod
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
-        """Delete some of what has expired, in a turn that changes no transaction.
+        """Delete some expired data, in a write transaction that changes no transaction.
 
-        Args:
-            watermark_ms: durable; a transaction expires if it began and ended before it, and is
-                not unsettled.
-            acts_before_ms: operator actions before it expire, but for the newest one.
-            limit: of transactions that are deleted one by one.
-
-        Returns:
-            How much was deleted: 0 for nothing, `limit` if more may be left.
+        A transaction expires if it began and ended before the durable watermark and is not
+        unsettled. Operator actions before `acts_before_ms` expire too, except the newest. Returns 0
+        if nothing was deleted, and `limit` if more may be left.
         """
 
 
 class Sql(ABC):
     """Reads the tables of a store with the SQL that SQLite and PostgreSQL have in common.
 
-    Values stand in it as `?`. Every method may raise `StoreError`.
-
-    Attributes:
-        prefix: stands before the name of each table of a service.
+    `?` is the placeholder for values, and `prefix` precedes the name of each table of a service.
+    Every method may raise `StoreError`.
     """
 
     prefix = ""
@@ -514,11 +473,7 @@ class Sql(ABC):
 
 
 class Snapshot(Sql):
-    """One moment of a store, with or without an owner.
-
-    Attributes:
-        meta: the store's named values, with its "uuid".
-    """
+    """A consistent view of a store, with or without an owner; `meta` includes its "uuid"."""
 
     meta: Mapping[str, Any]
     _empty_tables = ""
@@ -529,11 +484,11 @@ class Snapshot(Sql):
 
     @abstractmethod
     def renew(self) -> None:
-        """Show the newest commit."""
+        """Move the snapshot to the newest commit."""
 
     @abstractmethod
     def damaged(self, reason: str) -> DefiniteError:
-        """E_STORE_REFUSED for damaged content, with what to do about it."""
+        """E_STORE_REFUSED for damaged content, with the remedy."""
 
     @abstractmethod
     def close(self) -> None:

@@ -46,13 +46,9 @@ _ACT = msgspec.msgpack.Decoder(Act)
 
 
 class LogSpec(msgspec.Struct, frozen=True):
-    """The argument of the log's actor: plain data, so that Ray can restart it with the same.
+    """The actor's argument: plain data, so that Ray can restart the actor with it.
 
-    Attributes:
-        data_dir: of the deployment.
-        deployment: the Ray namespace.
-        run: changes at every `up`.
-        settings: msgpack of `Settings`.
+    `deployment` is the Ray namespace, and `settings` is the msgpack of `Settings`.
     """
 
     data_dir: str
@@ -76,26 +72,24 @@ class LogProcess(Process):
     """The process of the log, with its database."""
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
-        """Open the log as its new owner."""
         return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
 
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction]:
-        """Read from a snapshot, which also has what a successor has written."""
+        """Read from a snapshot, which also shows the writes of a successor."""
         with closing(LogReader(place_at(spec.data_dir).read_log())) as reader:
             found = reader.load(request.keys, request.transactions)
         return [msgspec.structs.replace(one, stamp=reader.last_record) for one in found]
 
 
 class TransactionLog(Actor):
-    """Makes decisions durable and records who owns which partition; an asynchronous Ray actor.
+    """Makes decisions durable and records the partitions' owners; an asynchronous Ray actor.
 
-    It opens its database in a task of its own, and calls wait until that is done. Where the
-    database is refused, the actor stays up, reports that in its status, and answers every other
-    call with E_STORE_REFUSED. An error of unknown outcome ends the process; Ray starts another one,
-    which reads what is durable.
+    It opens its database in a separate task, and calls wait for that. If the database is refused,
+    the actor stays up, reports that in its status, and answers other calls with E_STORE_REFUSED.
+    After an error of unknown outcome the process exits, and Ray starts a successor.
 
-    Args:
-        spec: where the log lies and for which deployment it is.
+    Payloads and replies are msgpack. After a `DefiniteError` nothing was stored; after an
+    `IndefiniteError` the caller sends the same request again.
     """
 
     _process: LogProcess
@@ -123,7 +117,7 @@ class TransactionLog(Actor):
         self._writer: LogWriter
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="log-reader")
         self._since_ms = self._process.wall_ms()
-        # Why the server did not let it open the store
+        # Why the store could not be opened on the server
         self._unavailable = ""
         self._losses: list[Loss] = []
         self._recovering = self._spawn(self._recover())
@@ -133,19 +127,7 @@ class TransactionLog(Actor):
         return "TransactionLog()"
 
     async def append(self, payload: bytes) -> bytes:
-        """Append a batch of records; it is durable when the reply comes.
-
-        Args:
-            payload: msgpack of `AppendRequest`.
-
-        Returns:
-            Msgpack of `AppendReply`.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT; the payload is not an append of this schema, nothing was
-                stored.
-            IndefiniteError: the records may or may not be durable; append the same again.
-        """
+        """Answer an `AppendRequest` with an `AppendReply`, once its records are durable."""
         request = _APPEND.decode(payload)
         _check_schema(request.schema)
         for item in request.records:
@@ -156,18 +138,7 @@ class TransactionLog(Actor):
         return msgspec.msgpack.encode(await (await self._serving()).append(request))
 
     async def take(self, payload: bytes) -> bytes:
-        """Give partitions to a shard's incarnation.
-
-        Args:
-            payload: msgpack of `TakeRequest`.
-
-        Returns:
-            Msgpack of `TakeReply`.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT; nothing was taken.
-            IndefiniteError: they may or may not be taken; take them again.
-        """
+        """Answer a `TakeRequest` with a `TakeReply`."""
         request = _TAKE.decode(payload)
         _check_schema(request.schema)
         reply = await (await self._serving()).call(
@@ -204,14 +175,7 @@ class TransactionLog(Actor):
         )
 
     async def register_store(self, payload: bytes) -> bytes:
-        """Store how many commits a service's database has.
-
-        Args:
-            payload: msgpack of {name, uuid, sequence}.
-
-        Returns:
-            Why that database must be refused; empty where it is right.
-        """
+        """Store a `_Registration`; the reply is the reason for a refusal as text, or empty."""
         report = _REGISTRATION.decode(payload)
         reason = await (await self._serving()).call(
             lambda store: store.register_store(report.name, report.uuid, report.sequence)
@@ -227,18 +191,7 @@ class TransactionLog(Actor):
         return reason.encode()
 
     async def pause(self, payload: bytes) -> bytes:
-        """Pause or resume a saga or a service, durably.
-
-        Args:
-            payload: msgpack of `Act`.
-
-        Returns:
-            Msgpack of whether that changed anything.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT; nothing was changed.
-            IndefiniteError: it may or may not be paused; send the same again.
-        """
+        """Store an `Act` that pauses or resumes; the reply says whether anything changed."""
         act = _ACT.decode(payload)
         if act.kind not in (ActKind.PAUSE, ActKind.RESUME) or bool(act.saga) is bool(act.service):
             raise DefiniteError(
@@ -269,7 +222,6 @@ class TransactionLog(Actor):
         return msgspec.msgpack.encode(changed)
 
     async def pauses(self, _payload: bytes = b"") -> bytes:
-        """What is paused, msgpack of `Pauses`."""
         await self._serving()
         return msgspec.msgpack.encode(self._store.pauses)
 
@@ -278,20 +230,13 @@ class TransactionLog(Actor):
         return self._waiting_for().encode()
 
     async def load(self, payload: bytes) -> bytes:
-        """Transactions by key or id.
-
-        Args:
-            payload: msgpack of `LoadRequest`.
-
-        Returns:
-            Msgpack of a list of `StoredTransaction`.
-        """
+        """Answer a `LoadRequest` with a list of `StoredTransaction`."""
         request = _LOAD.decode(payload)
         await self._serving()
         return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)
 
     async def status(self) -> bytes:
-        """What `raytx status` shows, msgpack of {role, name, pid, ...}; answered in every state."""
+        """The log's part of `raytx status`; answered in every state."""
         serving = self._state == "serving"
         return self._status(
             "log",
@@ -388,14 +333,14 @@ class TransactionLog(Actor):
         return None
 
     def _progress(self) -> int | None:
-        """For the watchdog; nothing while the server is away: a successor would wait too."""
+        """For the watchdog; None while the server is unavailable: a successor would wait too."""
         return None if self._store.tables.waiting_for else self._writer.jobs.progress()
 
     async def _confirm(self) -> None:
         await self._writer.call(lambda store: store.tables.confirm())
 
     async def _read_losses(self) -> None:
-        """Once is enough: a loss ends this process."""
+        """Reading them once is enough, because a loss makes this process exit."""
         self._losses = await call_until_answered(
             lambda: asyncio.to_thread(place_at(self._spec.data_dir).losses), OPEN_RETRY_S
         )

@@ -1,6 +1,6 @@
-"""Decide what becomes of each appended record, and collect the changes of a whole batch.
+"""Apply the log's rules to each appended record, and collect the changes of a whole batch.
 
-The log's rules are here; they read and write no store:
+The rules do not access the store:
 
 - A record under a stale epoch is not stored (fenced).
 - A key is bound once.
@@ -88,13 +88,11 @@ _STATES: Final = {
 
 
 class Known(NamedTuple):
-    """What the tables have of the keys and transactions that a batch names.
+    """The stored data of the keys and transactions that a batch names.
 
-    Attributes:
-        bound: key to transaction id.
-        stored: by id, the transactions of those keys, the named ones that are not open, and the
-            flows that get a wait, a wake or an event.
-        acts: earlier operator actions on the transactions that the batch has one for.
+    `bound` maps keys to ids. `stored` has the transactions of those keys, the named ones that are
+    not open, and the flows that get a wait, a wake or an event. `acts` has the earlier operator
+    actions on the transactions that get another one.
     """
 
     bound: dict[str, str]
@@ -103,19 +101,10 @@ class Known(NamedTuple):
 
 
 class Batch:
-    """Applies append requests in order, and collects what they change.
+    """Applies append requests in order, and collects their changes.
 
-    Args:
-        memory: of the log; its transactions are changed in place.
-        known: what the tables have of the requests; changed in place.
-        changes: gets the rows to write; they are complete after `finish`.
-        index: of transactions by saga, outcome, code and service.
-        last_record: sequence of the newest record in the log.
-        now_ms: Unix ms.
-        watermark_ms: the retention watermark.
-
-    Attributes:
-        last_record: sequence of the newest record, with those of the batch.
+    It modifies `memory` and `known` in place. `changes` is complete after `finish`, and
+    `last_record` then includes the batch's records.
     """
 
     def __init__(
@@ -139,10 +128,10 @@ class Batch:
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
         self._ended: dict[str, tuple[OpenTransaction, int]] = {}
-        # The last word of the batch: on how many steps are parked, and on each resolution.
+        # The final values of the batch: the number of parked steps, and each resolution.
         self._parked: dict[str, int] = {}
         self._resolutions: dict[tuple[str, str], tuple[int, bool] | None] = {}
-        # The last word on flows: new sleepers, earlier wakes, removed sleepers, and their states
+        # Likewise for flows: new sleepers, earlier wakes, removed sleepers, and their states
         self._slept: dict[str, Columns] = {}
         self._due: dict[str, int] = {}
         self._woken: set[str] = set()
@@ -168,7 +157,6 @@ class Batch:
         return results
 
     def finish(self) -> None:
-        """Complete the changes, after the last request."""
         changes = self._changes
         changes.parked = [(steps, txn) for txn, steps in self._parked.items()]
         for key, resolution in self._resolutions.items():
@@ -245,7 +233,6 @@ class Batch:
         return AppendResult(AppendStatus.STORED, decided=transaction.decided)
 
     def _end(self, record: Ended) -> AppendResult:
-        """End a decided transaction."""
         transaction = self._open.get(record.transaction)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else STORED
@@ -349,7 +336,7 @@ class Batch:
         return STORED
 
     def _act(self, record: Act) -> AppendResult:
-        """Store an operator action once, however often its append is repeated."""
+        """Store an operator action once, however often its append is retried."""
         transaction = self._open.get(record.transaction) or self._unsettled.get(record.transaction)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED
@@ -519,7 +506,7 @@ class Batch:
                 self._index.add(term, record.transaction)
 
     def _begins_now(self, transaction: str) -> bool:
-        """Whether the id is of its partition's present epoch; that of a late Begun is not."""
+        """Whether the id has its partition's current epoch; that of a late Begun does not."""
         return epoch_of(transaction) == self._owners[partition_of(transaction)].epoch
 
     def _bound_elsewhere(self, bound: str, fingerprint: bytes) -> AppendResult:
@@ -538,7 +525,7 @@ class Batch:
         return None if stored is None else stored.decided
 
     def _load(self, txn: str) -> StoredTransaction:
-        """A transaction of `Known`, or a new one, with what the batch has changed so far."""
+        """A transaction of `Known`, or a new one, including the batch's changes so far."""
         transaction, ended_ms = self._ended.get(txn) or (self._open.get(txn), 0)
         if transaction is None:
             return self._stored[txn]
@@ -588,16 +575,15 @@ def _has_room_for(flow: FlowRecords, event: Signalled) -> bool:
 
 
 def act_row(number: int, act: Act, now_ms: int) -> Columns:
-    """The row that stores an operator action under a number."""
     _, crc, data = encode_record(number, now_ms, act)
     return number, act.transaction, now_ms, crc, data
 
 
 def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
-    """When a transaction ended, Unix ms: by its shard's clock, unless that is far behind.
+    """When a transaction ended, in Unix ms: by its shard's clock, unless that is far behind.
 
-    The retention period begins then and is counted by the log's clock. With a time that lies too
-    far back, a key would be forgotten as soon as its transaction has ended. The log's own clock
-    may be behind the watermark too, which then stands still for at least the retention period.
+    The retention period begins then, and is measured by the log's clock. If the time were too
+    early, a key would be forgotten as soon as its transaction had ended. The log's own clock may
+    also be behind the watermark, which then stands still for at least the retention period.
     """
     return max(record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms, watermark_ms)

@@ -1,4 +1,4 @@
-"""Group commit of the log: what arrives during a commit shares the next one.
+"""Group commit for the log: requests that arrive during a commit share the next one.
 
 An append that arrives while nothing is being written starts at once.
 """
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class _Group:
-    """What is written together: jobs one by one, then all appends with one commit."""
+    """Work that is written together: the jobs one by one, then all appends in one commit."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Callable[[LogStore], Any], asyncio.Future[Any]]] = []
@@ -40,17 +40,11 @@ class _Group:
 
 
 class LogWriter:
-    """Runs everything that writes to a log, one group at a time; for one event loop.
+    """Runs all writes to a log, one group at a time; use it from one event loop.
 
-    Args:
-        store: the log; only this writer uses it from now on.
-        failed: called (in the thread or on the loop) with an error after which the outcome of the
-            group is unknown. It must end the process: some callers of that group get no answer, and
-            nothing is written after it.
-
-    Attributes:
-        appended: how many appends were stored.
-        records: how many records each commit of appends had.
+    `failed` is called, in the writer's thread or on the loop, after an error that leaves a group's
+    outcome unknown. It must exit the process: some callers get no answer, and nothing more is
+    written. On a full disk, futures fail with E_UNREACHABLE, and the same request can be retried.
     """
 
     def __init__(
@@ -82,11 +76,7 @@ class LogWriter:
         return len(self._next.requests) + len(self._next.jobs)
 
     def append(self, request: AppendRequest) -> asyncio.Future[AppendReply]:
-        """Append a request, in one commit with others that wait; the reply comes once durable.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE, the disk is full; append the same again.
-        """
+        """Append a request in one commit with the other waiting ones; the reply is durable."""
         future: asyncio.Future[AppendReply] = self._loop.create_future()
         self._next.requests.append(request)
         self._next.waiting.append(future)
@@ -94,18 +84,14 @@ class LogWriter:
         return future
 
     def call(self, job: Callable[[LogStore], T]) -> asyncio.Future[T]:
-        """Run a function of the store as part of the next group.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE, the disk is full; call it again.
-        """
+        """Run a function of the store as part of the next group."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._next.jobs.append((job, future))
         self._start_next()
         return future
 
     def close(self) -> None:
-        """Wait for the present group, then close the log."""
+        """Wait for the current group, then close the log."""
         self._writer.close()
         self._store.close()
 
@@ -113,7 +99,7 @@ class LogWriter:
         if not self._busy and (self._next.jobs or self._next.requests):
             group, self._next = self._next, _Group()
             self._busy = True
-            # A turn that may wait for a server must not hold up the event loop.
+            # A write that may wait for a server must not block the event loop.
             short = group.short and not self._store.tables.is_remote
             self._writer.run(partial(self._write, group), self._answer, short=short)
 
@@ -140,7 +126,7 @@ class LogWriter:
         self._busy = False
         self._start_next()
         for future, answer in answers:
-            # It is done where its caller has gone.
+            # The future is cancelled if its caller has gone.
             if future.done():
                 continue
             if isinstance(answer, IndefiniteError):

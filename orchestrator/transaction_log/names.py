@@ -33,7 +33,6 @@ class Names(NamedTuple):
 
 
 def names_of(app: App) -> Names:
-    """The names of an app."""
     return Names({saga.name for saga in app.sagas}, list(app.by_service))
 
 
@@ -52,15 +51,10 @@ def deployed_names(place: Place) -> Names:
 def correct_names(
     query: TransactionQuery, log: LogReader, names: Callable[[], Names]
 ) -> TransactionQuery:
-    """Replace the names in a query by the ones in the log or the app.
+    """Replace the names in a query with their spelling in the log or the app.
 
-    Args:
-        query: as the user typed it.
-        log: has the names of all transactions so far.
-        names: returns those of the app; called only for a name that the log does not have.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT: there is no such saga or service.
+    `names` is called only for a name that the log does not have. Raises E_INVALID_INPUT for an
+    unknown saga or service.
     """
     found = {}
     for kind in ("saga", "service", "code"):
@@ -95,11 +89,7 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> DefiniteError:
 
 
 def check_faults(services: Iterable[str], app: App) -> None:
-    """Refuse simulated failures of a service that does not exist.
-
-    Raises:
-        DefiniteError: E_CONFIG, naming it.
-    """
+    """Raise E_CONFIG for simulated failures of a service that does not exist."""
     for name in services:
         if name not in app.by_service:
             raise DefiniteError(

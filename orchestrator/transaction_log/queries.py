@@ -42,11 +42,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
 LIMIT_MAX = 10_000
-# A drain names at most so many of the transactions that it leaves open.
+# A drain names at most this many of the transactions that it leaves open.
 LEFT_MAX = 1_000
-# A text that matches several transactions returns at most so many of them.
+# A text that matches several transactions returns at most this many of them.
 NAMED_MAX = 10
-# The beginning of an id finds its transaction from so many digits on; fewer are likely a typo.
+# The beginning of an id finds its transaction from this many digits on; fewer are likely a typo.
 BEGINNING_MIN = 4
 STATES = {state.name.lower(): state for state in State}
 NAMES = [state.name.lower() for state in sorted(State)]
@@ -71,12 +71,12 @@ _INDEX_TERMS = {"saga": saga_term, "code": code_term, "service": service_term}
 # SQL conditions with their values.
 Conditions = list[tuple[str, list[Any]]]
 Row = tuple[Any, ...]
-# A transaction is overdue when it is undecided so long after its deadline: normally it is decided
+# A transaction is overdue when it is undecided this long after its deadline: normally it is decided
 # within seconds.
 OVERDUE_MS = 10_000
-# It is unfinished when it has not ended so long after its decision.
+# It is unfinished when it has not ended this long after its decision.
 UNFINISHED_MS = 60_000
-# The steps of at most so many parked transactions are counted.
+# The steps of at most this many parked transactions are counted.
 PARKED_MAX = 1_000
 _OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE ended_sequence = 0"
 
@@ -84,19 +84,11 @@ _OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE end
 class TransactionQuery(msgspec.Struct, frozen=True):
     """Which transactions to find; a field that is None or empty does not restrict them.
 
-    Args:
-        state: preparing, committing, committed, aborting, aborted, or open (not ended).
-        saga: name.
-        code: why it aborted, or why one of its steps is parked.
-        parked: whether a step needs an operator.
-        business_key: as the saga derives it from the input.
-        since_ms: begun at or after, Unix ms.
-        until_ms: begun at or before, Unix ms.
-        limit: at most so many, 1 to 10,000.
-        after: only those older than this transaction, the last one of the previous page.
-        service: where it aborted, or where one of its steps is parked.
-        key: business key or idempotency key.
-        sleeping: whether it is a flow that waits for an event or a timer.
+    - `state`: one of `STATES`, or "open" for all that have not ended, including sleepers
+    - `code`, `service`: why and where it aborted, or one of its steps is parked
+    - `since_ms`, `until_ms`: inclusive bounds on its start, in Unix ms
+    - `after`: the last transaction of the previous page; only older ones match
+    - `key`: a business key or an idempotency key
     """
 
     state: str | None = None
@@ -114,15 +106,11 @@ class TransactionQuery(msgspec.Struct, frozen=True):
 
 
 class TransactionSummary(msgspec.Struct, frozen=True):
-    """One transaction as lists show it; times in Unix ms, 0 = not yet.
+    """One transaction as lists show it; times are in Unix ms, and 0 means not yet.
 
-    Attributes:
-        code: why it aborted; message, service, step and attempts belong to it.
-        parked: whether a step needs an operator.
-        parked_steps: which steps, and why; empty where `LogReader.iterate` returned it.
-        deadline_ms: of a flow that has slept, the end of its wait or the deadline of its last wake.
-        sleeping: whether it is a flow that waits for an event or a timer.
-        wait: what that sleeper waits for; None where `LogReader.iterate` returned it.
+    `code`, `message`, `service`, `step` and `attempts` describe an abort. For a flow that has
+    slept, `deadline_ms` is the end of its wait, or the deadline of its last wake.
+    `LogReader.iterate` leaves `parked_steps` and `wait` empty.
     """
 
     transaction: str
@@ -158,17 +146,14 @@ class Waiting(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """What is open in a log.
+    """The unfinished work in a log.
 
-    Attributes:
-        open: transactions that have not ended, without sleepers.
-        overdue: those undecided and not parked more than `OVERDUE_MS` after their deadline.
-        unfinished: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting.
-        oldest_unfinished_ms: time since the oldest decision among them.
-        parked: number of parked steps by (service, code).
-        parked_more: whether there are more parked transactions than were counted.
-        waiting: the steps that wait on `NotYet`, those that have waited longest first.
-        sleepers: number of sleeping flows by (saga, version).
+    - `open`: transactions that have not ended, without sleepers
+    - `overdue`: those undecided and not parked more than `OVERDUE_MS` after their deadline
+    - `unfinished`: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting
+    - `parked`: parked steps by (service, code); with `parked_more`, not all were counted
+    - `waiting`: the steps that wait on `NotYet`, longest first
+    - `sleepers`: sleeping flows by (saga, version)
     """
 
     open: int = 0
@@ -185,11 +170,7 @@ NO_BACKLOG = Backlog()
 
 
 def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
-    """Find the newest transactions that match a query.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the field.
-    """
+    """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
     if not 1 <= query.limit <= LIMIT_MAX:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT, f"limit must be 1 to {LIMIT_MAX}; got {query.limit}"
@@ -209,11 +190,7 @@ def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
 
 
 def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> TransactionSummary | None:
-    """Find one transaction, if it matches the query.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the field.
-    """
+    """Find one transaction, if it matches the query."""
     only: Conditions = [("txn = ?", [transaction])]
     for conditions in _alternatives(sql, query):
         for row in _rows(sql, conditions + _between(*_bounds(query)) + only, 1):
@@ -225,12 +202,9 @@ def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> Transact
 
 
 def named(sql: Snapshot, text: str) -> list[str]:
-    """Find the transactions that a text identifies, the newest first; at most `NAMED_MAX`.
+    """Find up to `NAMED_MAX` transactions that a text identifies, newest first.
 
-    Args:
-        sql: reads the log.
-        text: an id in any letter case, an idempotency key, a business key, or the beginning of an
-            id.
+    The text is an id in any letter case, the start of an id, an idempotency key or a business key.
     """
     if not is_encodable(text):
         return []
@@ -248,22 +222,12 @@ def named(sql: Snapshot, text: str) -> list[str]:
 
 
 def counts_of(sql: Sql) -> dict[str, int]:
-    """Count the transactions in each state.
-
-    Args:
-        sql: reads the log.
-    """
+    """Count the transactions in each state."""
     rows = sql.rows("SELECT state, COUNT(*) FROM transactions GROUP BY state")
     return dict.fromkeys(STATES, 0) | {State(state).name.lower(): count for state, count in rows}
 
 
 def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
-    """Count the open transactions, and those that are late.
-
-    Args:
-        sql: reads the log.
-        now_ms: Unix ms.
-    """
     rows = sql.rows(_OPEN)
     waits = load_waits(sql, [txn for txn, *_ in rows])
     overdue, unfinished_ms = 0, []
@@ -299,15 +263,9 @@ def _by_step(waits: list[Parked]) -> tuple[Waiting, ...]:
 
 
 def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> Iterator[str]:
-    """The time buckets that have all of these terms, the newest first.
+    """The time buckets between two ids, inclusive, that have all of these terms, newest first.
 
-    It takes as many look-ups as the rarest term has buckets.
-
-    Args:
-        sql: reads the log.
-        terms: at least one.
-        newest: an id or its beginning: no bucket after its own.
-        oldest: an id or its beginning: no bucket before its own.
+    It takes as many lookups as the rarest term has buckets.
     """
     at = newest[:BUCKET_DIGITS].ljust(BUCKET_DIGITS, "f")
     while True:
@@ -328,12 +286,7 @@ def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> It
 
 
 def names_seen(sql: Sql, kind: str) -> list[str]:
-    """All names of a kind that the log's transactions have.
-
-    Args:
-        sql: reads the log.
-        kind: "saga", "code" or "service".
-    """
+    """All names of a kind ("saga", "code" or "service") that the log's transactions have."""
     return [term.removeprefix(f"{kind} ") for term in index_terms(sql, f"{kind} ", f"{kind}!")]
 
 

@@ -75,11 +75,7 @@ class Position(NamedTuple):
 
 
 class LogReader:
-    """One snapshot of a transaction log.
-
-    Args:
-        snapshot: from `Place.read_log`; the reader closes it.
-    """
+    """One snapshot of a transaction log, from `Place.read_log`; the reader closes it."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._sql = snapshot
@@ -88,26 +84,15 @@ class LogReader:
         self.last_record: int = snapshot.meta["last_record"]
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
-        """Find the newest transactions that match a query.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field.
-        """
         return find(self._sql, query)
 
     def named(self, text: str) -> list[str]:
-        """Find the transactions that a text identifies: an id, its beginning, or a key."""
         return named(self._sql, text)
 
     def identify(self, text: str, field: str = "transaction") -> str:
         """Find the one transaction that a text identifies; a complete id need not be in the log.
 
-        Args:
-            text: an id, its beginning, an idempotency key or a business key.
-            field: where it was typed, for the error.
-
-        Raises:
-            DefiniteError: E_UNKNOWN where there is none, E_INVALID_INPUT where there are several.
+        Raises E_UNKNOWN if there is none and E_INVALID_INPUT if there are several, naming `field`.
         """
         found = self.named(text)
         if len(found) > 1:
@@ -125,7 +110,6 @@ class LogReader:
         return text.strip().lower()
 
     def names(self, kind: str) -> list[str]:
-        """All names of a kind ("saga", "code" or "service") that the log's transactions have."""
         return names_seen(self._sql, kind)
 
     def iterate(self) -> Iterator[TransactionSummary]:
@@ -162,11 +146,9 @@ class LogReader:
         return history
 
     def acts(self, transaction: str | None = None, limit: int = 100) -> list[StoredAct]:
-        """What operators did, the newest first.
+        """Operator actions, newest first; a `limit` of -1 returns all.
 
-        Args:
-            transaction: only to this one; "" = pauses and resumptions; None = all.
-            limit: at most so many; -1 = all.
+        A `transaction` of "" selects pauses and resumptions, and None selects every action.
         """
         where, values = ("", []) if transaction is None else ("WHERE txn = ? ", [transaction])
         query = f"SELECT number, data FROM acts {where}ORDER BY number DESC"  # noqa: S608 - constant terms
@@ -174,7 +156,6 @@ class LogReader:
         return [stored_act(*row) for row in islice(rows, None if limit < 0 else limit)]
 
     def pauses(self) -> Pauses:
-        """The sagas and services that are paused."""
         return load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
 
     def resolved(self) -> dict[str, list[Resolved]]:
@@ -190,10 +171,9 @@ class LogReader:
         return found
 
     def records(self) -> Iterator[StoredRecord]:
-        """All records in the order in which they became durable; the memory used does not grow.
+        """Stream all records in the order in which they became durable.
 
-        Raises:
-            ValueError: a record cannot be read; `verify` says which.
+        Raises ValueError if a record cannot be read; `verify` says which.
         """
         return self.records_after(0)
 
@@ -211,7 +191,7 @@ class LogReader:
         return Position(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
 
     def resume(self, position: Position) -> Position:
-        """Where to go on reading: after a failover, new records have the numbers of lost ones."""
+        """Where to continue reading: after a failover, new records reuse lost numbers."""
         cuts = [
             last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
         ]
@@ -236,11 +216,10 @@ class LogReader:
         return dict(self._sql.rows("SELECT partition, epoch FROM partitions"))
 
     def verify(self) -> list[str]:
-        """Find what is wrong with the log, the first problems first; it reads every record."""
+        """Read every record, and return the first problems found."""
         return problems(self._sql)
 
     def counts(self) -> dict[str, int]:
-        """How many transactions are in each state."""
         return counts_of(self._sql)
 
     def open_count(self) -> int:
@@ -259,15 +238,9 @@ class LogReader:
             yield from sorted(chunk, key=lambda one: one.begun.transaction)
 
     def backlog(self, now_ms: int) -> Backlog:
-        """Count the open transactions, and those that are late.
-
-        Args:
-            now_ms: Unix ms.
-        """
         return backlog_of(self._sql, now_ms)
 
     def close(self) -> None:
-        """Close the snapshot."""
         self._sql.close()
 
 
@@ -275,11 +248,7 @@ Change = tuple[StoredRecord, TransactionSummary]
 
 
 class LogFollower:
-    """Reads the records that become durable from now on.
-
-    Args:
-        snapshot: from `Place.read_log`; the follower closes it.
-    """
+    """Reads records as they become durable, until `limit_s` has passed; it closes the snapshot."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._reader = LogReader(snapshot)
@@ -292,14 +261,9 @@ class LogFollower:
         self._reader.close()
 
     def transaction(self, transaction: str, limit_s: float | None = None) -> Iterator[Change]:
-        """All records of one transaction, those already stored first, until it ends.
+        """Yield the stored and the new records of one transaction, until it ends.
 
-        Args:
-            transaction: its id.
-            limit_s: end after so many seconds; None = never.
-
-        Raises:
-            DefiniteError: E_UNKNOWN where the log has no such transaction; E_STORE_REFUSED.
+        Raises E_UNKNOWN if the log has no such transaction.
         """
         seen = 0
         for _ in self._snapshots(limit_s):
@@ -313,14 +277,9 @@ class LogFollower:
                 return
 
     def changes(self, query: TransactionQuery, limit_s: float | None = None) -> Iterator[Change]:
-        """New records of the transactions that match a query then, in the order of the log.
+        """Yield the new records of the transactions that match a query at that time.
 
-        Args:
-            query: which ones; its `limit` and `after` are ignored.
-            limit_s: end after so many seconds; None = never.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED.
+        The query's `limit` and `after` are ignored.
         """
         for _ in self._snapshots(limit_s):
             self._position = self._reader.resume(self._position)
@@ -344,15 +303,9 @@ class LogFollower:
 
 
 def wait_until_finished(place: Place, limit_s: float, *, since_ms: int = 0) -> bool:
-    """Wait until no transaction is open except parked ones and sleepers.
+    """Wait until only parked transactions and sleepers are open; False after `limit_s`.
 
-    Args:
-        place: of the deployment.
-        limit_s: give up after so many seconds.
-        since_ms: only transactions begun since then, Unix ms.
-
-    Returns:
-        Whether all have ended; False after `limit_s`.
+    With `since_ms` (Unix ms), it waits only for the transactions that have begun since then.
     """
     until_s = time.monotonic() + limit_s
     query = TransactionQuery(

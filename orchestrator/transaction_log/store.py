@@ -1,7 +1,7 @@
-"""The transaction log as its one writer uses it: append, take, pause and purge.
+"""The transaction log as its only writer uses it: append, take, pause and purge.
 
-Every call is one turn of its tables. What the log needs of open transactions is kept in memory too:
-it is read when the log is opened, and again after a failed turn.
+Every change is one write transaction. The state of open transactions is also kept in memory; it is
+read when the log is opened, and again after a failed write.
 """
 
 from __future__ import annotations
@@ -63,21 +63,18 @@ _NO_SHARD = ShardProgress("", "", 0, 0)
 
 
 class StaleMemoryError(Exception):
-    """Memory may hold what is not durable: this process must end without answering any caller."""
+    """Memory may hold data that is not durable, so the process must exit without answering."""
 
 
 class LogStore:
-    """The transaction log, open for its one writer; use it from one thread.
+    """The transaction log, open for its only writer; use it from one thread.
 
-    Args:
-        tables: from `Place.open_log`; the log closes them.
-        run: the deployment's run.
-        retention_ms: how long an ended transaction and its key are remembered.
-        clock: elapsed real time in ms, from any beginning.
+    It owns and closes `tables`. `clock` returns elapsed real time in ms. Opening raises
+    E_STORE_REFUSED, or a `StoreError` that can be retried.
 
-    Raises:
-        DefiniteError: E_STORE_REFUSED, the tables are damaged.
-        StoreError: open it again.
+    After a `StoreFullError` nothing was stored, and the call can be retried. After any other
+    `StoreError`, a `StaleMemoryError` or a `SupersededError`, the process must exit without
+    answering.
     """
 
     def __init__(
@@ -98,7 +95,6 @@ class LogStore:
 
     @property
     def last_record(self) -> int:
-        """Sequence of the newest record."""
         return self._last_record
 
     @property
@@ -122,7 +118,7 @@ class LogStore:
 
     @property
     def pauses(self) -> Pauses:
-        """What is paused; safe to read from any thread."""
+        """Safe to read from any thread."""
         return self._memory.pauses
 
     def owner(self, partition: int) -> Owner | None:
@@ -130,19 +126,7 @@ class LogStore:
         return self._owners.get(partition)
 
     def append(self, requests: Sequence[AppendRequest], now_ms: int) -> list[AppendReply]:
-        """Store the records of several requests with one fsync; they are durable on return.
-
-        Args:
-            requests: in order of arrival.
-            now_ms: Unix ms.
-
-        Returns:
-            One reply for each request.
-
-        Raises:
-            StoreFullError: nothing was stored; try again.
-            StoreError, StaleMemoryError, SupersededError: the process must end without answering.
-        """
+        """Store the records of several requests, in order, with one fsync."""
         admitting = self.tables.has_room(now_ms)
         try:
             return self._append(requests, now_ms, admitting=admitting)
@@ -152,15 +136,10 @@ class LogStore:
             return self._append(requests, now_ms, admitting=False)
 
     def take(self, request: TakeRequest, now_ms: int) -> TakeReply:
-        """Give partitions to a shard's incarnation: raise their epochs and return what is open.
+        """Give partitions to a shard's incarnation: raise their epochs, and return their open work.
 
-        Nothing changes for a partition that the incarnation owns already. A shard of another run
-        than the log's gets nothing: it belongs to an earlier `up`, perhaps with another number of
-        shards.
-
-        Raises:
-            StoreFullError: nothing was stored; try again.
-            StoreError, StaleMemoryError, SupersededError: the process must end without answering.
+        Nothing changes for a partition that the incarnation already owns. A shard of another run
+        gets nothing: it belongs to an earlier `up`, perhaps with a different number of shards.
         """
         if request.deployment_run != self._run:
             return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
@@ -181,11 +160,7 @@ class LogStore:
         return [DueSleeper(*row) for row in rows]
 
     def position(self) -> Position:
-        """The newest position, with the commits that some ledger may not have applied yet.
-
-        Raises:
-            SupersededError: a successor may have stored later decisions.
-        """
+        """The newest position, with the commits that some ledger may not have applied yet."""
         self.tables.confirm()
         committing = [
             Committing(txn, one.decided.execution, one.decided.commits)
@@ -197,9 +172,7 @@ class LogStore:
     def register_store(self, name: str, uuid: str, sequence: int) -> str:
         """Store how many commits a service's database has.
 
-        Returns:
-            Why that database must be refused: it is another one, or an older copy; "" = it is
-            right.
+        Returns "", or the reason to refuse the database: it is a different one, or an older copy.
         """
         row = self._memory.stores.get(name)
         if row is not None and row[0] != uuid:
@@ -216,17 +189,12 @@ class LogStore:
         return ""
 
     def pause(self, act: Act, now_ms: int) -> bool:
-        """Pause or resume a saga or a service, durably; returns whether that changed anything.
-
-        Args:
-            act: of kind PAUSE or RESUME, naming a saga or a service.
-            now_ms: Unix ms.
-        """
+        """Durably pause or resume a saga or a service; returns whether anything changed."""
         return self._on_reserved_space(lambda: self._change_pause(act, now_ms))
 
     def purge(self, now_ms: int, limit: int) -> int:
         """Delete some transactions that ended before the watermark; see `LogTables.purge`."""
-        with self._turn():
+        with self._writing():
             durable_ms = self._watermark.ms
             self._watermark.advance(now_ms)
             acts_before_ms = min(self._watermark.ms, now_ms - ACTS_KEPT_MS)
@@ -236,13 +204,12 @@ class LogStore:
         return forgotten
 
     def close(self) -> None:
-        """Close the tables."""
         self.tables.close()
 
     def _append(
         self, requests: Sequence[AppendRequest], now_ms: int, *, admitting: bool
     ) -> list[AppendReply]:
-        with self._turn() as changes:
+        with self._writing() as changes:
             self._watermark.advance(now_ms)
             fresh = [self._is_fresh(request) for request in requests]
             known = self._look_up([r for r, wanted in zip(requests, fresh, strict=True) if wanted])
@@ -282,7 +249,7 @@ class LogStore:
             self._first_wake_ms = min(times_ms)
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
-        with self._turn() as changes:
+        with self._writing() as changes:
             self._watermark.advance(now_ms)
             restarts = self._count_take(request, changes)
             owners = self._new_owners(request)
@@ -320,7 +287,7 @@ class LogStore:
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
-        """Do what begins no transaction; on a full disk it may use the reserved space."""
+        """Run work that begins no transaction; on a full disk, it may use the reserved space."""
         try:
             return work()
         except StoreFullError as error:
@@ -329,12 +296,8 @@ class LogStore:
             return work()
 
     @contextlib.contextmanager
-    def _turn(self) -> Iterator[LogChanges]:
-        """Make the changes of a block durable; where that fails, the memory is read again.
-
-        Raises:
-            StaleMemoryError: it failed, and so did the reading.
-        """
+    def _writing(self) -> Iterator[LogChanges]:
+        """Make the changes of a block durable, or reload the in-memory state if that fails."""
         changes = LogChanges()
         self.tables.begin()
         try:
@@ -351,9 +314,9 @@ class LogStore:
             self._memory = self._memory._replace(last_act=changes.acts[-1][0])
 
     def _reload(self) -> None:
-        """Replace what is kept in memory, which may hold records of the failed transaction.
+        """Replace the in-memory state, which may hold records of the failed write.
 
-        Otherwise the log would answer a repeated append that they are stored.
+        Otherwise the log would tell a retried append that they are stored.
         """
         try:
             self.tables.rollback()
@@ -364,7 +327,6 @@ class LogStore:
             ) from error
 
     def _load(self) -> None:
-        """Read what is kept in memory."""
         self._memory = memory = self.tables.recover()
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_record = self.tables.meta("last_record")
@@ -375,7 +337,7 @@ class LogStore:
     def _change_pause(self, act: Act, now_ms: int) -> bool:
         paused = {(one.saga, one.service): one for one in self.pauses.paused}
         key, version = (act.saga, act.service), self.pauses.version + 1
-        with self._turn() as changes:
+        with self._writing() as changes:
             if (key in paused) is (act.kind is ActKind.PAUSE):
                 return False
             if paused.pop(key, None):
@@ -390,7 +352,7 @@ class LogStore:
         return True
 
     def _save_store(self, name: str, uuid: str, sequence: int) -> None:
-        with self._turn() as changes:
+        with self._writing() as changes:
             changes.stores.append((name, uuid, sequence))
         self._memory.stores[name] = uuid, sequence
 
@@ -414,7 +376,7 @@ class LogStore:
         ]
 
     def _look_up(self, requests: Sequence[AppendRequest]) -> Known:
-        """Read all that the rules may ask for; usually only that no key is bound."""
+        """Read everything that the rules may need; usually that is only whether keys are bound."""
         keys, named, acted_on = [], set(), set()
         for record in [item.record for request in requests for item in request.records]:
             if isinstance(record, (Begun, CancelledKey)):

@@ -38,15 +38,9 @@ class Moment(NamedTuple):
 
 
 def parse_time(option: str, text: str | None, *, last: bool = False) -> int | None:
-    """Parse a time, to Unix ms.
+    """Parse a time, a day, Unix seconds or ms, or an age, to Unix ms.
 
-    Args:
-        option: where it was typed, for the error.
-        text: a time, a day, Unix seconds or ms, or an age; None = no time.
-        last: whether a day stands for its end and not for its beginning.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the option.
+    With `last`, a day stands for its end. The E_INVALID_INPUT for a bad value names `option`.
     """
     if text is None:
         return None
@@ -55,11 +49,7 @@ def parse_time(option: str, text: str | None, *, last: bool = False) -> int | No
 
 
 def parse_moment(option: str, text: str) -> Moment:
-    """Parse a time; the result says whether its zone was left out.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the option.
-    """
+    """Like `parse_time`; the result also says whether the zone was left out."""
     typed = " ".join(text.replace("\N{MINUS SIGN}", "-").split())
     now_ms = time.time_ns() // 1_000_000
     if _AGE.fullmatch(typed.lower()):
@@ -72,10 +62,10 @@ def parse_moment(option: str, text: str) -> Moment:
         midnight_ms = now_ms - now_ms % _DAY_MS - (_DAY_MS if typed.lower() == "yesterday" else 0)
         return Moment(midnight_ms, midnight_ms + _DAY_MS - 1, without_zone=True)
     if _SLASHES.match(typed):
-        raise _wrong(option, text, "does not say which part is the month: write 2026-12-18")
+        raise _invalid_time(option, text, "does not say which part is the month: write 2026-12-18")
     found = _calendar(typed)
     if found is None:
-        raise _wrong(
+        raise _invalid_time(
             option,
             text,
             "is neither a time (2026-12-18T10:00 is UTC, 2026-12-18T10:00+01:00 is not) "
@@ -85,14 +75,10 @@ def parse_moment(option: str, text: str) -> Moment:
 
 
 def parse_age(option: str, text: str) -> int:
-    """Parse an age such as 500ms, 90s, 15m, 2h, 1d or 1h30m, to ms.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming the option.
-    """
+    """Parse an age such as 500ms, 90s, 15m, 2h, 1d or 1h30m, to ms."""
     found = _AGE.fullmatch(" ".join(text.lower().split()))
     if found is None:
-        raise _wrong(option, text, "is not an age: write 90s, 15m, 2h or 1d")
+        raise _invalid_time(option, text, "is not an age: write 90s, 15m, 2h or 1d")
     return sum(
         int(float(part[1]) * _UNIT_MS[part[2] if part[2] == "ms" else part[2][0]])
         for part in _PART.finditer(found[1])
@@ -148,5 +134,5 @@ def _at(at_ms: int, *, without_zone: bool = False) -> Moment:
     return Moment(at_ms, at_ms, without_zone)
 
 
-def _wrong(option: str, text: str, what: str) -> DefiniteError:
+def _invalid_time(option: str, text: str, what: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, f"{option}: {text!r} {what}")

@@ -59,7 +59,7 @@ class _Row(NamedTuple):
 
 
 def problems(sql: Snapshot) -> list[str]:
-    """Find what is wrong, the first problems first; at most a hundred, none = the log is right."""
+    """Return the first `PROBLEMS_MAX` problems; none if the log is intact."""
     return _Verification(sql).run()
 
 

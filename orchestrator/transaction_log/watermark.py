@@ -31,13 +31,12 @@ _STATE: Final = "retention"
 
 
 class _State(msgspec.Struct, array_like=True):
-    """What is stored beside the watermark.
+    """The state that is stored beside the watermark.
 
-    Attributes:
-        previous_ms: the present time by the lowest reading of the previous period, Unix ms.
-        current_ms: the same of the current period; None before the first reading.
-        period_ms: how long the log has run in the current period.
-        ended: exempt transactions that have ended or fallen asleep since the watermark last rose.
+    `previous_ms` and `current_ms` are the present time according to the lowest reading of the
+    previous and the current period. `period_ms` is how long the log has run in the current period.
+    `ended` has the exempt transactions that have ended or fallen asleep since the watermark last
+    rose.
     """
 
     previous_ms: int
@@ -47,23 +46,14 @@ class _State(msgspec.Struct, array_like=True):
 
 
 class Watermark:
-    """The watermark and its exceptions; like the log's memory, load it again after a failed turn.
+    """The watermark and its exemptions; like the log's memory, reload it after a failed write.
 
-    Args:
-        tables: have the stored watermark.
-        memory: the log's; it is read at every call.
-        retention_ms: the retention period.
-        clock: elapsed real time in ms, from any beginning.
+    `ms` is in Unix ms, never falls, and is 0 until something can have expired. `exempt` is the
+    sorted list of transactions below the watermark that services must not forget.
 
-    Attributes:
-        ms: Unix ms; it never falls, and is 0 until something can have expired.
-        exempt: the transactions below the watermark that services must not forget, sorted.
-            The list only grows under one watermark. Services get the lists in any order and join
-            them, so a delayed longer list would exempt a transaction whose rows they have purged,
-            and its perform would run again.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED, the stored state is damaged.
+    That list only grows under one watermark. Services get the lists in any order and join them, so
+    a delayed longer list would exempt a transaction whose rows they have purged, and its perform
+    would run again.
     """
 
     def __init__(
@@ -96,7 +86,7 @@ class Watermark:
             self.ms, self._has_risen = candidate, True
 
     def save(self, changes: LogChanges) -> None:
-        """Update the exempt list after a turn's other changes, and add what must be stored."""
+        """Update the exempt list after a write's other changes, and add the state to be stored."""
         state = self._state
         if self._has_risen:
             changes.meta.append(("watermark_ms", self.ms))

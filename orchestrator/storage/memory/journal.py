@@ -1,7 +1,4 @@
-"""The simulated disk of most schedules: a journal of batches, each written, then synced.
-
-A crash may come before, between and after the two.
-"""
+"""The simulated disk of most schedules: a journal of batches that are written, then synced."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from typing import Any
 
 
 class Point(StrEnum):
-    """Where a crash or a disk error can happen within one commit."""
+    """The points within one commit at which a crash or a disk error can happen."""
 
     WRITE = "before the write"
     SYNC = "between write and sync"
@@ -21,17 +18,10 @@ class Point(StrEnum):
 class Journal:
     """The durable data of one role.
 
-    Args:
-        name: of the role.
-        entries: present from the beginning.
-
-    Attributes:
-        beginning: the entries from the beginning; the same object for journals that began alike.
-        entries: committed batches, oldest first; the last ones may be unsynced.
-        synced: how many entries survive a loss of power.
-        owner: how often the journal was opened: an earlier owner must not write any more.
-        is_full: whether new work is refused; what has begun uses reserved space.
-        at: called at every point of every commit; an exception from it is an error of the disk.
+    `entries` are the committed batches, oldest first; the first `synced` of them survive a power
+    loss. Journals with the same initial entries share their `beginning`. `owner` counts the
+    openings, which fences earlier owners. While `is_full`, new work is refused and open work uses
+    reserved space. `at` is called at every point of every commit, and may raise a disk error.
     """
 
     def __init__(self, name: str, entries: Iterable[Any] = ()) -> None:
@@ -45,7 +35,6 @@ class Journal:
         self.at: Callable[[Journal, Point], None] = _nothing
 
     def commit(self, entry: Any) -> None:
-        """Write and sync one batch."""
         self.at(self, Point.WRITE)
         self.entries.append(entry)
         self.at(self, Point.SYNC)
@@ -62,4 +51,4 @@ class Journal:
 
 
 def _nothing(_journal: Journal, _point: Point) -> None:
-    """Let nothing happen."""
+    """The default of `Journal.at`."""

@@ -35,21 +35,13 @@ _STATES: Final = {state.value: state for state in State}
 
 
 class LogContents(Contents):
-    """The data of the log.
-
-    Attributes:
-        transactions: by id, in the order in which they began.
-        keys: the id of a transaction by the digest of its key.
-        sleepers: rows as `SLEEPER_COLUMNS`, by id.
-        acts: by number.
-        paused: by saga and service.
-        owners, shards, stores: rows as in `LogChanges`, by their first column.
-    """
+    """The log's data. Tables without a type of their own hold rows as in `LogChanges`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.meta.update(last_record=0, watermark_ms=0, pauses_version=0)
         self.transactions: dict[str, StoredTransaction] = {}
+        # Transaction ids by the digest of their key
         self.keys: dict[bytes, str] = {}
         self.sleepers: dict[str, Columns] = {}
         self.acts: dict[int, StoredAct] = {}
@@ -63,11 +55,9 @@ class LogContents(Contents):
 
     @property
     def watermark_ms(self) -> int:
-        """The retention watermark, Unix ms."""
         return int(self.meta["watermark_ms"])
 
     def by_key(self, key: str) -> StoredTransaction | None:
-        """The transaction that an idempotency key is bound to; None where it is free."""
         return self.transactions.get(self.keys.get(digest_of_key(key), ""))
 
     def held(self) -> dict[str, StoredTransaction]:
@@ -84,7 +74,7 @@ class LogContents(Contents):
         ]
 
     def opened(self, txn: str) -> OpenTransaction:
-        """A transaction as the log's owner keeps it."""
+        """The form in which the log's owner keeps a transaction in memory."""
         found = OpenTransaction.of(self.transactions[txn], self._last_sequences[txn])
         found.taken_sequence = self._taken_sequences.get(txn, 0)
         return found
@@ -176,8 +166,6 @@ class LogContents(Contents):
 
 
 class MemoryLogTables(MemoryTables[LogContents], LogTables):
-    """The log's journal, open for its owner."""
-
     _CONTENTS = LogContents
 
     def recover(self) -> LogMemory:

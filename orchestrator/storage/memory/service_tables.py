@@ -24,14 +24,7 @@ _STATE: Final = LEDGER_COLUMNS.split(", ").index("state")
 
 
 class ServiceContents(Contents):
-    """The data of a service.
-
-    Attributes:
-        ledger: rows as `LEDGER_COLUMNS`, by transaction and step.
-        state: (key, value, crc) by key.
-        locks: rows as `LOCK_COLUMNS`, by transaction and step.
-        epochs: the highest one seen of each partition.
-    """
+    """A service's data, as rows of the port; the ledger is indexed by transaction and step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +35,6 @@ class ServiceContents(Contents):
         self._keys: list[str] = []
 
     def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
-        """See `ServiceTables.scan`."""
         start, end = key_range(prefix, after)
         return [self.state[key] for key in self.keys_between(start, end, limit)]
 
@@ -52,7 +44,6 @@ class ServiceContents(Contents):
         return self._keys[first : min(stop, first + limit)]
 
     def lock_rows(self, transactions: Collection[str] | None = None) -> list[Columns]:
-        """See `ServiceTables.lock_rows`."""
         rows = self.locks.values()
         return sorted(row for row in rows if transactions is None or row[0] in transactions)
 
@@ -94,8 +85,6 @@ class ServiceContents(Contents):
 
 
 class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
-    """A service's journal, open for its owner."""
-
     _CONTENTS = ServiceContents
 
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:

@@ -1,4 +1,4 @@
-"""What the log's and the services' tables share in memory: each turn is an entry of a journal."""
+"""The owner of a journal, and the contents that its entries add up to."""
 
 from __future__ import annotations
 
@@ -16,12 +16,9 @@ _beginnings: dict[int, tuple[tuple[Turn, ...], Contents]] = {}
 
 
 class Turn(NamedTuple):
-    """An entry of a journal.
+    """One write transaction in a journal.
 
-    Attributes:
-        purged: what the turn deletes first, for `Contents.forget`.
-        changes: what it writes, for `Contents.write`.
-        opened_in: the run of a new owner, whose first turn has nothing else.
+    `purged` is applied before `changes`. A new owner's first entry has only `opened_in`, its run.
     """
 
     purged: Any = None
@@ -30,7 +27,7 @@ class Turn(NamedTuple):
 
 
 class Contents(ABC):
-    """What the turns of a journal add up to.
+    """The result of applying a journal's entries.
 
     Every attribute is a dictionary or a list of immutable values, which copies can share.
     """
@@ -50,7 +47,6 @@ class Contents(ABC):
         return contents
 
     def apply(self, turn: Turn) -> None:
-        """Add one more turn."""
         purged, changes, run = turn
         if purged:
             self.forget(purged)
@@ -63,11 +59,11 @@ class Contents(ABC):
 
     @abstractmethod
     def forget(self, purged: Any) -> None:
-        """Delete what a turn has purged."""
+        """Delete the rows that a write transaction has purged."""
 
     @abstractmethod
     def write(self, changes: Any) -> None:
-        """Apply the changes of a turn, but for its named values."""
+        """Apply the changes of a write transaction, except for its meta values."""
 
     @classmethod
     def _of_beginning(cls, turns: tuple[Turn, ...]) -> Contents:
@@ -85,15 +81,7 @@ C = TypeVar("C", bound=Contents)
 
 
 class MemoryTables(Tables, Generic[C]):
-    """A journal, open for its owner; an earlier owner cannot write any more.
-
-    Args:
-        journal: what is durable.
-        run: the deployment's run.
-
-    Attributes:
-        contents: as of this owner's last commit.
-    """
+    """A journal, open for its owner. `contents` reflects that owner's last commit."""
 
     _CONTENTS: type[C]
 
@@ -105,7 +93,7 @@ class MemoryTables(Tables, Generic[C]):
         self._purged: Any = ()
         self._changes: LogChanges | ServiceChanges | None = None
         self.epoch = journal.owner = journal.owner + 1
-        # Syncs what an earlier owner has written, before anything is answered from it
+        # Syncs an earlier owner's writes before any answer depends on them
         opening = Turn(opened_in=run)
         journal.commit(opening)
         self.contents.apply(opening)

@@ -1,8 +1,8 @@
-"""A service's tables whose turns also write the app's own tables, in the same transaction.
+"""A service's store whose write transactions also write the app's own tables.
 
-The first handler of a turn begins the transaction, which claims the turn's number before anything
-else. Such a turn cannot be sent again. After a lost connection the claim shows whether it was
-committed; if not, `TransactionLostError` tells the caller to run the handlers again.
+The first handler of a batch begins the database transaction, which first claims the store's next
+number. Such a transaction cannot be sent again. After a lost connection, the claim shows whether it
+was committed; if not, `TransactionLostError` tells the caller to run the handlers again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SELECT 'SELECT ' || string_agg(one, ', '),
     'SELECT ' || string_agg(one, ', ') FILTER (WHERE name ~ '^(tcp|idle|transaction)_')
 FROM pg_settings, format('set_config(%L, %L, false)', name, setting) one
 WHERE source = 'session' AND name !~ '^transaction_(isolation|read_only|deferrable)'"""
-# It excludes nobody: it shows a successor which session has a turn open
+# It excludes nobody: it shows a successor which session has a write transaction open
 _MARK: Final = "pg_advisory_xact_lock_shared('turns'::regclass::oid::int, {store})"
 _END_MARKED: Final = """
 SELECT pg_terminate_backend(pid) FROM pg_locks
@@ -45,24 +45,21 @@ WHERE locktype = 'advisory' AND classid = 'turns'::regclass AND objid::bigint = 
 
 
 class AppTables(PostgresServiceTables):
-    """A service's tables and the app's own, open for their owner."""
-
     _transaction: AppTransaction | None = None
     # Whether the session may have the app's settings or its transaction
     _is_lent = False
 
     def transaction(self, timeouts: Timeouts) -> AppTransaction:
-        """The transaction of this turn; the first call begins it, after the turn's own reads."""
+        """The batch's database transaction; the first call begins it, after the store's reads."""
         if self._transaction is None:
             first = f"{self._claim_statement()}, {_MARK.format(store=self._store.number)}"
             self._transaction = self._lend(timeouts, first=first)
         return self._transaction
 
     def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
-        """Call the app's code between two turns, in a read-only transaction with one snapshot.
+        """Call the app's code between batches, in a read-only transaction with one snapshot.
 
-        Raises:
-            TransactionLostError: the connection was lost.
+        Raises `TransactionLostError` if the connection is lost.
         """
         transaction = self._lend(timeouts, mode=READ_ONLY)
         try:
@@ -100,7 +97,7 @@ class AppTables(PostgresServiceTables):
         def commit(connection: Connection) -> bool:
             if connection is not transaction.connection:
                 return self._was_committed(connection)
-            # The turn's function claims the number itself; others wait for this transaction anyway
+            # The SQL function claims the number itself; others wait for this transaction anyway
             transaction.finish(
                 f"{self._own_settings}; DELETE FROM turns "  # noqa: S608 - numbers
                 f"WHERE store = {self._store.number} AND number = {self._turn + 1}"

@@ -35,7 +35,7 @@ WHERE current_setting('transaction_timeout', true) IS NOT NULL"""
 _MUST_NOT_END: Final = (
     "must not end the transaction: return to keep the changes, raise to undo them"
 )
-# What follows a handler's own ROLLBACK would be committed at once, so it is read-only
+# Statements after a handler's own ROLLBACK would commit at once, so they are read-only
 _BEGIN: Final = "BEGIN; SET default_transaction_read_only = on; COMMIT; BEGIN {mode}"
 ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 # COMMIT evaluates a cursor WITH HOLD, and this one fails: only `finish` allows a commit
@@ -47,7 +47,7 @@ _FORBID_COMMIT: Final = (
 _RESET: Final = (
     "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
 )
-# What even a rollback leaves behind. It returns the statements that remain to be run.
+# Releases the session state that survives a rollback, and returns the statements still to be run
 _RELEASE: Final = """
 SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
 FROM pg_prepared_statement() WHERE from_sql; DISCARD SEQUENCES"""
@@ -83,12 +83,11 @@ class Timeouts(NamedTuple):
 
     @property
     def statements(self) -> str:
-        """The SQL that sets them."""
         return f"SET lock_timeout = {self.lock_ms}; SET statement_timeout = {self.statement_ms}"
 
 
 class TransactionLostError(StoreError):
-    """The transaction has ended, and none of it was committed; it may be run again."""
+    """The transaction has ended without committing anything; it may be run again."""
 
 
 class TransactionMisusedError(TransactionLostError):
@@ -96,21 +95,11 @@ class TransactionMisusedError(TransactionLostError):
 
 
 class AppTransaction:
-    """Begins a transaction; its methods may raise `TransactionLostError`.
+    """Begins a transaction on an idle connection; its methods may raise `TransactionLostError`.
 
-    Args:
-        connection: without a transaction.
-        timeouts: of the app's statements.
-        settings: statements for what else differs from the role's settings.
-        mode: follows BEGIN.
-        first: runs first, with the connection's own settings.
-
-    Attributes:
-        connection: see above.
-        timeouts: a change counts from the next `keep` or `undo`.
-
-    Raises:
-        psycopg.Error: it has not begun; close the connection.
+    `settings` is SQL for the settings that differ from the role's. `mode` follows BEGIN, and
+    `first` runs first, under the connection's own settings. A change of `timeouts` applies from the
+    next `keep` or `undo`. If the constructor raises `psycopg.Error`, close the connection.
     """
 
     def __init__(
@@ -143,10 +132,9 @@ class AppTransaction:
             return handler(driver, *arguments)
 
     def keep(self) -> None:
-        """Keep what was written since the savepoint.
+        """Keep the writes since the savepoint.
 
-        Raises:
-            psycopg.Error: it cannot be kept, as for a deferred constraint; `undo` has to follow.
+        Raises `psycopg.Error` if that fails, as for a deferred constraint; then call `undo`.
         """
         if self._status() is TransactionStatus.INERROR:
             raise psycopg.ProgrammingError(
@@ -165,7 +153,7 @@ class AppTransaction:
             self._next_savepoint(after="SET CONSTRAINTS ALL IMMEDIATE")
 
     def undo(self) -> None:
-        """Undo what was written since the savepoint, and release its locks."""
+        """Undo the writes since the savepoint, and release their locks."""
         self._status()
         try:
             self._next_savepoint(after=f"ROLLBACK TO {_SAVEPOINT}")
@@ -177,7 +165,7 @@ class AppTransaction:
         self.connection.script(f"RELEASE {_SAVEPOINT}; CLOSE ALL; RESET ALL; {settings}")
 
     def rollback(self) -> None:
-        """Undo all; the connection is as before the transaction, or else it is closed."""
+        """Undo everything and restore the connection, or close it if that fails."""
         try:
             self._status()
             self._release(after=ROLLBACK)
@@ -228,7 +216,7 @@ def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
 
 
 def begin_test(url: DatabaseUrl, timeouts: Timeouts) -> AppTransaction:
-    """Begin a transaction on a new connection; errors as of `borrowed`."""
+    """Begin a transaction on a new connection; raises like `borrowed`."""
     try:
         return AppTransaction(Connection(url, "test"), timeouts, _NO_TIMEOUTS)
     except psycopg.Error as error:

@@ -1,4 +1,4 @@
-r"""Connections to a deployment's database, and how values get there and back.
+r"""Connections to a deployment's database, and the encoding of values.
 
 PostgreSQL's text cannot hold the character \0, which a key or a message may have. So \0 is stored
 as \1\1, and \1 as \1\2; that keeps the order of texts.
@@ -38,7 +38,7 @@ _DEFAULTS: Final = {
     "keepalives_interval": "1",
     "keepalives_count": "3",
 }
-# Whatever server, database and role have set
+# Overrides the settings of the server, the database and the role
 _SESSION: Final = """
 SET search_path = "{schema}";
 SET default_transaction_isolation = 'read committed';
@@ -68,10 +68,7 @@ _pack_bigint = partial(struct.Struct(">iq").pack, 8)
 
 
 class PostgresSql(Sql):
-    """Reads whose `rows` go to PostgreSQL."""
-
     def rows_in(self, query: str, values: Sequence[str] | Sequence[bytes]) -> list[Columns]:
-        """See `Sql`; it is one round trip."""
         if not values:
             return []
         kind = "text" if isinstance(values[0], str) else "bytea"
@@ -81,13 +78,7 @@ class PostgresSql(Sql):
 class Connection(PostgresSql):
     """One connection in autocommit mode; every method may raise `psycopg.Error`.
 
-    Args:
-        url: of the deployment.
-        role: what `pg_stat_activity` shows.
-        options: of libpq, whatever the URL says.
-
-    Attributes:
-        driver: psycopg's connection.
+    `role` appears in `pg_stat_activity`. `options` are libpq's, and override the URL.
     """
 
     def __init__(self, url: DatabaseUrl, role: str, **options: str) -> None:
@@ -125,7 +116,6 @@ class Connection(PostgresSql):
         return tuple(row)
 
     def close(self) -> None:
-        """Close it; the server undoes an open transaction."""
         self.driver.close()
 
 
@@ -161,7 +151,7 @@ def may_pass(error: psycopg.Error) -> bool:
 
 
 def describe(error: psycopg.Error) -> str:
-    """What went wrong, in one line, without the values of the statement."""
+    """Describe an error in one line, without the statement's values."""
     return error.diag.message_primary or str(error).strip().partition("\n")[0]
 
 

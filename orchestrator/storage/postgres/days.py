@@ -1,9 +1,9 @@
-"""A partition for each day, so that old transactions go by `DROP TABLE` and leave no dead rows.
+"""Daily partitions, so that old transactions are removed by `DROP TABLE` without dead rows.
 
-A row belongs to the day (UTC) of its transaction's id. A day is created by the first turn that
-needs it, which no reader holds up. An expired day is dropped; if a few of its rows have to stay,
-such as those of a parked transaction, smaller partitions with those rows replace it. If
-many stay, as those of sleeping flows do, the others are deleted instead.
+A row belongs to the day (UTC) of its transaction's id. The first write transaction that needs a day
+creates it, without waiting for readers. An expired day is dropped. If a few of its rows must stay,
+such as those of a parked transaction, smaller partitions with those rows replace it. If many must
+stay, such as those of sleeping flows, the other rows are deleted instead.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -55,7 +55,6 @@ class Rewrites:
         self._next_ms: dict[int, int] = {}
 
     def candidates(self, days: Iterable[int], watermark_ms: int) -> list[int]:
-        """The expired days to examine now."""
         days = expired(days, watermark_ms)
         return [day for day in days if self._next_ms.get(day, 0) <= watermark_ms]
 
@@ -98,17 +97,17 @@ def days_of(transactions: Iterable[str]) -> set[int]:
 
 
 def expired(days: Iterable[int], watermark_ms: int) -> list[int]:
-    """The days of which only late transactions can have ended after the watermark."""
+    """The days whose transactions have all ended before the watermark, unless they are late."""
     return sorted(day for day in days if (day + 1) * DAY_MS + LATE_MS <= watermark_ms)
 
 
 def bounds_of(day: int) -> tuple[str, str]:
-    """The ids of a day are at least the first text, and below the second."""
+    """The inclusive lower bound and the exclusive upper bound of a day's ids."""
     return oldest_id(day * DAY_MS)[:BUCKET_DIGITS], oldest_id((day + 1) * DAY_MS)[:BUCKET_DIGITS]
 
 
 def suffix_of(connection: Connection, store: StoreEntry, day: int) -> str:
-    """What follows the name of a table in that of its partition."""
+    """The suffix that a day's partitions add to the names of their tables."""
     rewrites = connection.value(f"SELECT rewrites FROM days {_THE_DAY}", [store.number, day])
     date = time.strftime("%Y%m%d", time.gmtime(day * DAY_MS // 1_000))
     return f"_{date}_{rewrites}" if rewrites else f"_{date}"
@@ -131,7 +130,7 @@ def create_partitions(
 
 
 def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[str, Kept]) -> None:
-    """Drop a day's partitions but for some rows of each table, in the caller's transaction."""
+    """Drop a day's rows except the kept ones, in the caller's transaction."""
     old = suffix_of(connection, store, day)
     if _is_mostly_kept(connection, old, kept):
         for table, (column, kind, values) in kept.items():
@@ -159,7 +158,7 @@ def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[
 
 @contextmanager
 def unless_read(connection: Connection) -> Iterator[None]:
-    """Undo the block where a reader holds a table for long: turns must not wait for an audit."""
+    """Roll the block back if a reader holds a table for long: writes must not wait for an audit."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
         # Only a custom plan can hash a large array of values
         connection.script(

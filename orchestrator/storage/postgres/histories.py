@@ -1,12 +1,13 @@
-"""What happens when the database may have lost a part of its past.
+"""Protection against a database that has lost its latest commits.
 
-A standby that lagged, or a backup, lacks the last commits. Its stores agree with each other, but
-shards remember decisions that it does not have, and would have services commit them. So a new
-*history* begins whenever another server process answers, or other tables do. In one transaction,
-before any turn, it raises every epoch of the log and of the services to a *floor* above all that
-were ever given out. Then every shard is fenced, and its successor drives what the database has.
+A lagging standby or a backup lacks the last commits. Its stores agree with each other, but shards
+remember decisions that it does not have, and would tell services to commit them. So a new *history*
+begins whenever a different server process, or a different set of tables, answers. In one
+transaction, before any write, it raises every epoch of the log and the services to a *floor* above
+all epochs ever issued. That fences every shard, and the successors work from the database's
+contents.
 
-A plain restart begins a history too: nothing tells it from a restored snapshot of the volume.
+A plain restart also begins a history, because it looks the same as a restored volume snapshot.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -59,17 +60,15 @@ ORDER BY h.floor"""
 
 
 def enter_history(connection: Connection, ended: int = -_MARGIN) -> int:
-    """Return the present history, by its floor; a new one begins if the server is another one.
+    """Return the floor of the current history, beginning a new one if the server has changed.
 
-    Args:
-        connection: to the primary.
-        ended: a history that is over, and that the database may have lost: the floor is above it.
+    `ended` is a history that is over and that the database may have lost; the result is above it.
     """
     present = f"SELECT floor FROM histories WHERE floor = {PRESENT} AND floor >= {ended + _MARGIN}"
     if (floor := connection.value(present)) is not None:
         return int(floor)
     with connection.driver.transaction():
-        # Waits for turns that are under way, and for another owner who begins the history
+        # Waits for write transactions in progress, and for another owner that begins the history
         connection.script("LOCK TABLE turns IN EXCLUSIVE MODE")
         if (floor := connection.value(present)) is not None:
             return int(floor)
@@ -104,16 +103,12 @@ def replaced_tables(connection: Connection, store: StoreEntry, names: set[str]) 
 def report_loss(
     connection: Connection, store: StoreEntry, history: int, turn: int, decisions: int
 ) -> None:
-    """Store and log what the database lacks of an owner's confirmed turns.
+    """Record and log how many of an owner's confirmed commits the database lacks.
 
-    Args:
-        connection: to the primary, in a later history.
-        store: the owner's.
-        history: in which it owned the store.
-        turn: its last one that was confirmed.
-        decisions: up to that turn.
+    The owner held the store during `history`. `turn` is its last confirmed number, and `decisions`
+    is the count up to that number. The connection must be in a later history.
     """
-    # Where the database has more than its one unconfirmed turn, a successor owned the store
+    # Where the database has more than one unconfirmed commit, a successor owned the store
     ((turns, lost_decisions),) = connection.rows(
         "UPDATE losses SET lost_turns = greatest(lost_turns, ? - turn, 0), "
         "lost_decisions = greatest(lost_decisions, ? - decisions, 0) "
@@ -139,7 +134,7 @@ def read_losses(connection: Connection) -> list[Loss]:
 
 
 def floor_of_last_loss(sql: Sql) -> int:
-    """An epoch above all that were given out before the last of `read_losses`; 0 if it has none."""
+    """An epoch above all that were issued before the last loss; 0 if there was no loss."""
     return max((row[0] for row in sql.rows(_LOSSES)), default=0)
 
 

@@ -1,8 +1,10 @@
-"""The lease of a deployment's supervisor: one at a time writes the record and begins runs.
+"""The supervisor's lease: only one supervisor at a time writes the record and begins runs.
 
-Every holder has a higher term than the one before, and writes only while there is no higher one.
-Each renewal writes record and run again, so a failover cannot lose them. The lease keeps
-supervisors from fighting; the books do not depend on it, since the stores have their claims.
+Every holder has a higher term than the previous one, and writes only while no higher term exists.
+Each renewal writes the record and the run again, so a failover cannot lose them. The lease only
+keeps supervisors from competing; correctness rests on the stores' own claims.
+
+All functions here raise like `borrowed`.
 """
 
 # ruff: noqa: S608 - statements are made of constants
@@ -55,14 +57,11 @@ WHERE term <= $1 RETURNING request"""
 
 
 class LeaseState(NamedTuple):
-    """What the database says of a deployment and its supervisor.
+    """The stored state of a deployment and its supervisor.
 
-    Attributes:
-        record: None before the first start.
-        holder: None where the lease was released.
-        term, renewals: change whenever the lease is taken or renewed.
-        age_s: since the last renewal.
-        request: what a command has asked of the holder.
+    `record` is None before the first start, and `holder` is None after a release. `term` or
+    `renewals` changes whenever the lease is taken or renewed. `request` is a command's request to
+    the holder.
     """
 
     record: DeploymentRecord | None = None
@@ -73,14 +72,13 @@ class LeaseState(NamedTuple):
     request: str = ""
 
     def is_held(self, age_s_max: float = float("inf")) -> bool:
-        """Whether its holder may live; only one on this machine can be checked."""
+        """Whether the holder may be alive; only a holder on this machine can be checked."""
         if self.holder is None:
             return False
         return is_alive(self.holder) if is_local(self.holder) else self.age_s < age_s_max
 
 
 def read_lease(url: DatabaseUrl) -> LeaseState:
-    """Read the state; errors as of `borrowed`, as in all of this file."""
     with borrowed(url) as connection:
         if not read_catalog(connection, url):
             return LeaseState()
@@ -112,14 +110,8 @@ def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:
 class Lease:
     """This process's lease; once it is taken, a thread renews it.
 
-    Args:
-        url: of the deployment.
-        must_stop: called once by that thread when the lease is lost, or a command asks to stop.
-
-    Attributes:
-        request: what a command has asked; "" = nothing.
-        is_lost: whether another process has taken it since.
-        saw_renewal: whether `try_take` has seen that another holder lives.
+    That thread calls `must_stop` once, when another process has taken the lease (`is_lost`) or a
+    command asks to stop (`request`). `saw_renewal` means that `try_take` has seen a live holder.
     """
 
     def __init__(self, url: DatabaseUrl, must_stop: Callable[[], None] = lambda: None) -> None:
@@ -137,10 +129,8 @@ class Lease:
     def try_take(self, state: LeaseState) -> bool:
         """Take the lease if it is free, or if repeated calls have seen no renewal for `LEASE_S`.
 
-        Its age does not tell: after an outage of the database every lease is old.
-
-        Args:
-            state: just read.
+        `state` must be fresh. Its age proves nothing, since every lease is old after a database
+        outage.
         """
         now_s, seen = time.monotonic(), (state.term, state.renewals)
         self.saw_renewal |= self._seen not in (None, seen)
@@ -175,13 +165,9 @@ class Lease:
         run: str = "",
         answered: str = "",
     ) -> bool:
-        """Have the thread write values; returns whether the database had them in time.
+        """Have the thread write values, and return whether they were stored within `wait_s`.
 
-        Args:
-            wait_s: how long to wait; the thread keeps trying after that.
-            record: of the deployment.
-            run: whose actors may open the stores.
-            answered: a request that is carried out.
+        The thread keeps trying after that. `answered` is a request that has been carried out.
         """
         with self._changed:
             self._record = _json(record) if record else self._record
@@ -192,7 +178,7 @@ class Lease:
             return self._written == self._changes
 
     def release(self, wait_s: float) -> None:
-        """Let another supervisor take it at once; without the database it expires."""
+        """Let another supervisor take the lease at once; without the database, it expires."""
         with self._changed:
             if self._term and self._holder:
                 self._holder = ""
@@ -204,7 +190,7 @@ class Lease:
             with self._changed:
                 changes, is_last = self._changes, not self._holder
                 values = [self._term, self._holder, self._record, self._run, self._answered]
-            # The database may be away for any time
+            # The database may be unavailable for any length of time
             with suppress(RaytxError):
                 self._renew(values, changes)
             if (self.is_lost or self.request == STOP) and self._holder and not has_called:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 def load_schema(
     url: DatabaseUrl, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]
 ) -> None:
-    """See `Place.load`; it is one transaction."""
+    """Implements `Place.load`, in one transaction."""
     with borrowed(url) as connection, connection.driver.transaction():
         connection.script("SET LOCAL idle_in_transaction_session_timeout = 0")
         create_deployment(connection, url)
@@ -43,7 +43,7 @@ def load_schema(
 
 
 def unload_schema(url: DatabaseUrl) -> None:
-    """See `Place.unload`; the schema stays, since an administrator may have created it."""
+    """Implements `Place.unload`. The schema stays, since an administrator may have created it."""
     with borrowed(url) as connection:
         connection.script(f"DROP TABLE {', '.join(table_names(connection))}; DROP FUNCTION claim")
 

@@ -38,8 +38,6 @@ _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 
 
 class PostgresLogTables(PostgresTables, SqlLogTables):
-    """The log's tables, open for their owner."""
-
     _STATEMENTS: ClassVar[Mapping[str, Statement]] = {
         "records": insert("records", "sequence, crc, data, txn"),
         "begun": insert(
@@ -84,7 +82,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         def forget(connection: Connection) -> None:
             connection.rows(FORGET_ACTS, [acts_before_ms, limit])
             with unless_read(connection):
-                # One day a turn, so that appends wait for no more
+                # One day per write transaction, which limits how long appends wait
                 for day in self._rewrites.candidates(self._days, watermark_ms):
                     if self._drop(connection, day, watermark_ms):
                         dropped.add(day)

@@ -1,4 +1,4 @@
-"""A place that is a schema in a PostgreSQL database."""
+"""A data location that is a schema in a PostgreSQL database."""
 
 from __future__ import annotations
 
@@ -58,12 +58,9 @@ SILENT_S_MAX = 15.0
 
 
 class PostgresPlace(Place):
-    """A deployment in PostgreSQL; its directory on this machine has nothing that must last.
+    """A deployment in PostgreSQL; its directory on this machine holds nothing permanent.
 
-    Every method that asks the server may raise E_UNREACHABLE, an `IndefiniteError`.
-
-    Attributes:
-        lease: of a supervisor; record and run are then written under it.
+    A supervisor has a `lease`, under which it writes the record and the run.
     """
 
     is_shared = True
@@ -148,7 +145,7 @@ class PostgresPlace(Place):
             raise IndefiniteError(ErrorCode.UNREACHABLE, f"{self.data}: no run can begin: {why}")
 
     def end_run(self, services: Iterable[str]) -> None:
-        """Open every store for a run without actors, so that none that is left can write."""
+        """Open every store under a run without actors, which fences any actor that is left."""
         self.begin_run(run := uuid.uuid4().hex)
         try:
             for service in ("", *services):
@@ -178,7 +175,6 @@ class PostgresPlace(Place):
             lease.release(WRITE_S_MAX)
 
     def in_use(self, record: DeploymentRecord) -> DefiniteError:
-        """The error for a second deployment."""
         where = f"the Ray cluster {record.address}" if record.on_cluster else record.host
         return DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
@@ -198,7 +194,7 @@ class PostgresPlace(Place):
         return self._running_here() or self.running_in(read_lease(self.url))
 
     def running_in(self, state: LeaseState) -> DeploymentRecord | None:
-        """`running`, by a state that was just read."""
+        """Like `running`, from a state that was just read."""
         record = state.record
         if record is None or record.state == "stopped":
             return None
@@ -213,7 +209,7 @@ class PostgresPlace(Place):
         super().write_record(record)
 
     def store_code(self, digest: str, archive: bytes) -> None:
-        """Store a packed copy of the app's code, and delete those that nothing names any more."""
+        """Store a packed copy of the app's code, and delete the copies that are no longer used."""
         with borrowed(self.url) as connection:
             connection.rows(
                 "DELETE FROM code USING deployment WHERE digest NOT IN (?, request) "
@@ -230,7 +226,7 @@ class PostgresPlace(Place):
         return rows[0][0] if rows else None
 
     def _running_here(self) -> DeploymentRecord | None:
-        """A deployment that ends with a process of this machine is found without the server."""
+        """A deployment that is owned by a local process can be found without the server."""
         record = super().record()
         if record is None or record.state == "stopped" or record.on_cluster:
             return None

@@ -28,14 +28,9 @@ _ASK: Final = (
 
 
 def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str, Any]) -> None:
-    """Check a new connection before anything is set on it; no session is changed.
+    """Raise `psycopg.NotSupportedError` if a new connection shares its server session.
 
-    Args:
-        driver: the connection, in autocommit mode.
-        options: those that it was opened with.
-
-    Raises:
-        psycopg.Error: `NotSupportedError` if its session is shared.
+    Call it in autocommit mode, with the connection's options, before anything is set on it.
     """
     info = driver.info
     # A pooler invents the process id that it announces, since cancel requests have to go to it

@@ -216,7 +216,6 @@ class StoreEntry(NamedTuple):
 
     @property
     def by_day(self) -> list[str]:
-        """Its tables that have a partition for each day."""
         return partitioned_tables(_script(self.prefix, self.version))
 
     @property
@@ -235,11 +234,7 @@ def partitioned_tables(script: str) -> list[str]:
 
 
 def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
-    """The stores by kind; none where no deployment was created.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED, a newer program has written them.
-    """
+    """The stores by kind, if a deployment exists; raises E_STORE_REFUSED for a newer version."""
     if sql.value("SELECT to_regclass(?) IS NULL", [f'"{url.schema}".histories']):
         return {}
     found = sql.value("SELECT schema FROM deployment")
@@ -254,11 +249,7 @@ def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
 
 
 def find_store(sql: Sql, url: DatabaseUrl, kind: str) -> StoreEntry:
-    """The store of a kind.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED.
-    """
+    """Raises E_STORE_REFUSED if the store is missing."""
     found = read_catalog(sql, url).get(kind)
     if found is None:
         raise damaged(url.text, f"the tables of {kind} are missing")
@@ -266,11 +257,7 @@ def find_store(sql: Sql, url: DatabaseUrl, kind: str) -> StoreEntry:
 
 
 def create_deployment(connection: Connection, url: DatabaseUrl) -> None:
-    """Create the schema with the tables that all stores share, in the caller's transaction.
-
-    Raises:
-        DefiniteError: E_DATA_DIR, the server, the database or the schema is not fit for it.
-    """
+    """Create the schema and its shared tables in the caller's transaction, or raise E_DATA_DIR."""
     info, problem = connection.driver.info, ""
     schema = connection.value(
         "SELECT oid::bigint FROM pg_namespace WHERE nspname = ?", [url.schema]
@@ -318,13 +305,11 @@ def table_names(sql: Sql) -> set[str]:
 
 
 def read_meta(sql: Sql, store: StoreEntry) -> dict[str, Any]:
-    """The named values of a store."""
     rows = sql.rows(f"SELECT name, value FROM {store.prefix}meta")
     return {name: msgspec.msgpack.decode(value) for name, value in rows}
 
 
 def write_meta(sql: Sql, store: StoreEntry, name: str, value: Any) -> None:
-    """Set a named value of a store."""
     sql.rows(
         f"INSERT INTO {store.prefix}meta VALUES (?, ?) "
         "ON CONFLICT (name) DO UPDATE SET value = excluded.value",

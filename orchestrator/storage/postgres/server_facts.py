@@ -1,4 +1,4 @@
-"""What `raytx doctor` reads of a PostgreSQL server; it needs no rights, and changes nothing."""
+"""The server properties that `raytx doctor` reads; this needs no privileges."""
 
 from __future__ import annotations
 
@@ -48,12 +48,6 @@ _FACTS: Final = {
 
 
 def read_facts(url: DatabaseUrl) -> dict[str, Any]:
-    """Return the facts by name, with "schema" and "version_min".
-
-    Raises:
-        DefiniteError: E_DATA_DIR, the server refuses a query.
-        IndefiniteError: E_UNREACHABLE.
-    """
     with borrowed(url) as connection:
         facts = {
             name: connection.value(f"SELECT {query}", [url.schema] * query.count("?"))

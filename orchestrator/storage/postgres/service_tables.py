@@ -27,13 +27,11 @@ from raytx.orchestrator.storage.tables import (
     ServiceChanges,
 )
 
-# Expired days are looked at again when the watermark has risen by so much
+# Expired days are examined again when the watermark has risen by this much
 PURGE_EVERY_MS = 10_000
 
 
 class PostgresServiceTables(PostgresTables, SqlServiceTables):
-    """A service's tables, open for their owner."""
-
     # An entry of an index has at most 2,700 bytes, and a character up to four
     key_length_max = 600
     _STATEMENTS: ClassVar[Mapping[str, Statement]] = {
@@ -63,14 +61,14 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
 
     def commit(self) -> None:
         super().commit()
-        # Only now the watermark is durable, which refuses messages for the rows that go
+        # Only now is the watermark durable, which refuses messages for the purged rows
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
             self._purged_ms = self._watermark_ms
             if self._rewrites.candidates(self._days, self._watermark_ms):
                 self._maintain(self._drop_expired)
 
     def rollback(self) -> None:
-        # The turn's watermark is not durable
+        # The watermark of this write transaction is not durable
         self._watermark_ms = 0
         super().rollback()
 

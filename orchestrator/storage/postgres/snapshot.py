@@ -35,16 +35,9 @@ _idle: dict[int, list[tuple[DatabaseUrl, Connection]]] = {}
 
 
 class PostgresSnapshot(PostgresSql, Snapshot):
-    """One snapshot of a store.
+    """One snapshot of a store: the current one, or the exported one that `moment` names.
 
-    Args:
-        url: of the deployment.
-        kind: of the store.
-        moment: a snapshot that another transaction has exported; "" for now.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED; E_DATA_DIR.
-        IndefiniteError: E_UNREACHABLE, here and in every method: the server does not answer.
+    Every method raises E_UNREACHABLE if the server does not answer.
     """
 
     def __init__(self, url: DatabaseUrl, kind: str, moment: str = "") -> None:
@@ -97,7 +90,7 @@ class PostgresSnapshot(PostgresSql, Snapshot):
             raise
 
     def export(self) -> tuple[DatabaseUrl, str]:
-        """Where, and by which name, another transaction finds this moment."""
+        """The URL and the name with which another transaction can import this snapshot."""
         return self._url, self.value("SELECT pg_export_snapshot()")
 
     def damaged(self, reason: str) -> DefiniteError:
@@ -129,9 +122,7 @@ def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, Snapshot]]:
 def borrowed(url: DatabaseUrl) -> Iterator[Connection]:
     """A connection for a few statements.
 
-    Raises:
-        DefiniteError: E_DATA_DIR, the server refuses one.
-        IndefiniteError: E_UNREACHABLE.
+    Raises E_DATA_DIR if the server refuses one, and E_UNREACHABLE if it does not answer.
     """
     try:
         connection = _borrow(url)

@@ -1,13 +1,13 @@
-"""The owner of a store in PostgreSQL: each of its turns claims the store's next number.
+"""The owner of a store in PostgreSQL: each write transaction claims the store's next number.
 
-A number can be claimed once, and only after the one before it by the same owner. That settles all
-that can go wrong:
+The claims are the rows of the table `turns`. A number can be claimed once, and only by the owner of
+the previous number. This handles every failure:
 
-- A successor claims the next number when it opens the store, so its predecessor's next turn fails.
-- Where a connection breaks, the same turn is sent again. If the first one was committed, the number
-  is this owner's already, and nothing is written twice.
-- A server that is away or full is waited for; the owner goes on as if the call had been slow.
-- Where the database has lost turns, the owner reports how many, and ends (`histories.py`).
+- A successor claims the next number when it opens the store, so its predecessor's next write fails.
+- After a broken connection, the same write is sent again. If the first one was committed, this
+  owner already has the number, and nothing is written twice.
+- The owner waits for a server that is unavailable or full, as if the call were slow.
+- If the database has lost commits, the owner reports how many and exits (`histories.py`).
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# The first repeat leaves at once; then the pauses double
+# The first retry is immediate; then the pauses double
 RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
 # A call that takes longer counts as waiting for the server
 SLOW_S = 2.0
@@ -93,18 +93,12 @@ _SIZE: Final = (
 class PostgresTables(Tables, PostgresSql):
     """A store, open for its owner.
 
-    Args:
-        url: of the deployment.
-        kind: of the store.
-        run: the deployment's run.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED; it is missing or damaged, or belongs to another run.
-        StoreUnavailableError: open it again.
+    Opening raises E_STORE_REFUSED if the store is missing, damaged or belongs to another run, and
+    `StoreUnavailableError` if it can be retried.
     """
 
     is_remote = True
-    # The statement for each list of a turn's changes
+    # The statement for each list of changes
     _STATEMENTS: ClassVar[Mapping[str, Statement]]
 
     def __init__(self, url: DatabaseUrl, kind: str, run: str) -> None:
@@ -113,7 +107,7 @@ class PostgresTables(Tables, PostgresSql):
         self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
         self._connection: Connection | None = None
         self._owner = secrets.randbits(63)
-        # The last turn that is confirmed, and the decisions up to it
+        # The last confirmed claim, and the number of decisions up to it
         self._turn = self._decisions = 0
         # Rows written since the newest day began, and how many they were at the last planning
         self._written = self._planned = 0
@@ -209,7 +203,7 @@ class PostgresTables(Tables, PostgresSql):
         return 0
 
     def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
-        """Create these days, and make the next turn durable."""
+        """Create these days, and commit the next write transaction."""
         for day in days:
             self._maintain(partial(create_day, store=self._store, day=day))
         self.rows(self._function.call, [*self._claim(decisions), *arguments])
@@ -236,7 +230,7 @@ class PostgresTables(Tables, PostgresSql):
                     ErrorCode.STORE_REFUSED,
                     f"{self.name}: the deployment was started again since this actor was",
                 )
-            # A turn of the predecessor that is under way gets its number, and is seen from here on
+            # A predecessor's write in progress keeps its number, and is visible from here on
             last = connection.rows(_LAST_TURN, [store.number]) or [(0, None, 0)]
             while last[0][1] != self._owner:
                 connection.rows(
@@ -261,11 +255,11 @@ class PostgresTables(Tables, PostgresSql):
             self.rows("DISCARD PLANS")
 
     def _claim(self, decisions: int) -> list[int]:
-        """The arguments of `claim` for the next turn."""
+        """The arguments of the SQL function `claim` for the next write transaction."""
         return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
 
     def _maintain(self, work: Callable[[Connection], object]) -> None:
-        """Run statements that create or delete something, as a turn of their own."""
+        """Run statements that create or drop something, in a write transaction of their own."""
 
         def turn(connection: Connection) -> None:
             with connection.driver.transaction():
@@ -277,7 +271,7 @@ class PostgresTables(Tables, PostgresSql):
         self._call(self._read_meta)
 
     def _call(self, work: Callable[[Connection], T]) -> T:
-        """Repeat a call, on a new connection each time, until the server has answered it."""
+        """Retry a call, each time on a new connection, until the server answers it."""
         self._call_s, pause_s = time.monotonic(), 0.0
         try:
             while self._ended is None:
@@ -306,7 +300,7 @@ class PostgresTables(Tables, PostgresSql):
                 raise
             if self._warnings:
                 # A commit whose wait for the standby is cancelled succeeds with a warning
-                raise psycopg.OperationalError(self._warnings[0])  # noqa: TRY301 - repeated like a lost answer
+                raise psycopg.OperationalError(self._warnings[0])  # noqa: TRY301 - retried like a lost answer
         except BaseException:
             # Also where a query's time limit interrupts the driver
             self._disconnect()
@@ -321,7 +315,7 @@ class PostgresTables(Tables, PostgresSql):
         self._problem = describe(error)
 
     def _give_up(self, connection: Connection) -> NoReturn:
-        """End this owner, whose last turn is not the store's last one in the present history."""
+        """Stop this owner, whose last claim is not the store's last in the current history."""
         is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
         if not is_cut and present == [(self._history, self._origin)]:
@@ -360,41 +354,33 @@ class Statement(NamedTuple):
 
 
 def insert(table: str, columns: str, on_conflict: str = "") -> Statement:
-    """Insert rows."""
     text = f"INSERT INTO {{p}}{table} ({columns}) SELECT * FROM {{rows}} {on_conflict}"
     return Statement(columns.split(", "), text)
 
 
 def upsert(table: str, key: str, others: str) -> Statement:
-    """Insert rows, or replace those that have their key."""
     changes = ", ".join(f"{one} = excluded.{one}" for one in others.split(", "))
     return insert(table, f"{key}, {others}", f"ON CONFLICT ({key}) DO UPDATE SET {changes}")
 
 
 def update(table: str, changed: str, key: str) -> Statement:
-    """Change columns of the rows that have these keys."""
     changes = ", ".join(f"{one} = c.{one}" for one in changed.split(", "))
     text = f"UPDATE {{p}}{table} t SET {changes} FROM {{rows}} WHERE {_same(key)}"
     return Statement(f"{changed}, {key}".split(", "), text)
 
 
 def delete(table: str, key: str) -> Statement:
-    """Delete the rows that have these keys."""
     return Statement(
         key.split(", "), f"DELETE FROM {{p}}{table} t USING {{rows}} WHERE {_same(key)}"
     )
 
 
 class TurnFunction:
-    """The function of one store. It belongs to the program: each owner defines it again.
+    """The SQL function that performs one write transaction: a claim, then each list of changes.
 
-    Args:
-        prefix: of the store's tables.
-        statements: by the name of their list.
-
-    Attributes:
-        definition: creates the function.
-        call: takes the arguments of `claim`, then `arguments`.
+    Each column of a list is passed as one array, so any number of rows takes one round trip. The
+    function belongs to the program, not to the schema: every owner runs its `definition` again.
+    `call` takes the arguments of `claim`, followed by `arguments`.
     """
 
     def __init__(self, prefix: str, statements: Mapping[str, Statement]) -> None:
@@ -418,7 +404,6 @@ class TurnFunction:
         self.call = f"SELECT {prefix}turn({', '.join(f'?::{one}' for one in types)})"
 
     def arguments(self, changes: object) -> list[Array | None]:
-        """The arrays of a turn's changes."""
         found: list[Array | None] = []
         for name, types in self._types.items():
             rows = getattr(changes, name)

@@ -38,13 +38,7 @@ _SCHEMA = re.compile(r"(?!pg_|public$)[a-z_][a-z0-9_]{0,62}")
 
 
 class DatabaseUrl(NamedTuple):
-    """Where a deployment is.
-
-    Attributes:
-        text: the URL without passwords.
-        conninfo: the same for libpq, which does not know the parameter `schema`.
-        schema: has the deployment's tables.
-    """
+    """A deployment's URL without passwords; `conninfo` is libpq's form, without `schema`."""
 
     text: str
     conninfo: str
@@ -62,11 +56,7 @@ class DatabaseUrl(NamedTuple):
         return f"RAYTX_{secret}_{self._digest()}".upper()
 
     def directory(self) -> Path:
-        """Return the deployment's directory on this machine, which is created if need be.
-
-        Raises:
-            DefiniteError: E_DATA_DIR, it cannot be created.
-        """
+        """Return the deployment's directory on this machine, creating it if necessary."""
         base = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser()
         path = base / "raytx" / f"{self.schema}-{self._digest()}"
         try:
@@ -77,7 +67,7 @@ class DatabaseUrl(NamedTuple):
                     os.fsync(draft.fileno())
                 Path(draft.name).replace(path / URL_FILE)
         except OSError as error:
-            raise _wrong(
+            raise _invalid_url(
                 f"{path} cannot be created for its event logs ({error.strerror}): "
                 "set XDG_STATE_HOME to a directory that can be written"
             ) from None
@@ -93,15 +83,13 @@ def is_url(data: Path | str) -> bool:
 
 
 def has_password(data: str) -> bool:
-    """Whether `--data` is a URL with a password."""
     return is_url(data) and bool(_split(data)[1])
 
 
 def find_url(data: Path | str) -> DatabaseUrl | None:
     """The URL that `--data` is, or that its directory belongs to; None for a data directory.
 
-    Raises:
-        DefiniteError: E_DATA_DIR, saying what is wrong with the URL without showing it.
+    The E_DATA_DIR for an invalid URL does not show the URL, which may contain a password.
     """
     if not is_url(data):
         try:
@@ -116,7 +104,7 @@ def find_url(data: Path | str) -> DatabaseUrl | None:
 def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
     _, found, rest = text.strip().partition("://")
     if not found:
-        raise _wrong("a URL begins with postgresql://: pass it as text, not as a Path")
+        raise _invalid_url("a URL begins with postgresql://: pass it as text, not as a Path")
     user, secrets = "", {}
     if login := _USER.match(rest):
         user, rest = f"{login[1]}@", rest[login.end() :]
@@ -127,7 +115,7 @@ def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
         or not _OPTIONS.fullmatch(query)
         or not _HOSTS.fullmatch(address.partition("/")[0])
     ):
-        raise _wrong(
+        raise _invalid_url(
             "the URL is not postgresql://USER@HOST:PORT/DATABASE: in a password write %2F for /, "
             "%3F for ? and %26 for &"
         )
@@ -141,7 +129,7 @@ def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
         else:
             options.append(option)
     if not _SCHEMA.fullmatch(schema):
-        raise _wrong(
+        raise _invalid_url(
             f"schema={schema}: name a schema for raytx alone, in up to 63 small letters, digits "
             "and underscores"
         )
@@ -153,5 +141,5 @@ def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
     return DatabaseUrl(whole, conninfo, schema), secrets
 
 
-def _wrong(reason: str) -> DefiniteError:
+def _invalid_url(reason: str) -> DefiniteError:
     return DefiniteError(ErrorCode.DATA_DIR, f"data: {reason}")

@@ -105,22 +105,11 @@ def create_database(
     files: Files = REAL_FILES,
     migrations: tuple[Migration, ...] = (),
 ) -> str:
-    """Create a database durably, or find the existing one; after a crash it can be called again.
+    """Create a database durably, or find the existing one, and return its permanent uuid.
 
-    Args:
-        path: where to create it; missing directories are created with mode 0700.
-        schema_sql: statements that create its tables as they were at first, beside the table `meta`
-            that every database has.
-        kind: what it is for; opening it demands the same kind.
-        files: the disk.
-        migrations: changes of the tables since the first schema.
-
-    Returns:
-        Its uuid, which never changes.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where the files found there are not this database, complete;
-            E_DATA_DIR where the directory cannot be written.
+    It can be called again after a crash. `schema_sql` creates the first schema, apart from the
+    table `meta`. Raises E_STORE_REFUSED if the existing files are not this complete database, and
+    E_DATA_DIR if the directory cannot be written.
     """
     try:
         if files.identity(path):
@@ -189,29 +178,15 @@ def _create(
 
 
 class OwnedDatabase:
-    """A database open for its one writer; use it from one thread at a time.
+    """An existing database, open for its only writer; use it from one thread at a time.
 
-    Args:
-        path: an existing database.
-        kind: what it must be for.
-        run: the deployment's run; `restarts` counts within one.
-        expected_uuid: refuse a database with another uuid; "" = accept any.
-        files: the disk.
-        reserved_bytes: disk space reserved for finishing transactions when the disk is full.
-        migrations: all of its kind; the missing ones are applied.
+    Opening applies the missing `migrations`, and checks `expected_uuid` unless that is empty. It
+    raises E_STORE_REFUSED, or an `sqlite3.Error` or `OSError` that can be retried. `reserved_bytes`
+    of disk space are reserved to finish transactions on a full disk.
 
-    Attributes:
-        connection: in autocommit mode; write only between `begin` and `commit`.
-        uuid: of the database.
-        epoch: of this owner; it rises at every opening.
-        restarts: earlier openings in this run.
-        sequence: number of commits, without gaps.
-        commit_ms: how long they took.
-        wal: the write-ahead log.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED, naming the file and the reason.
-        sqlite3.Error, OSError: the disk is full or fails; open it again.
+    `connection` is in autocommit mode: write only between `begin` and `commit`. `epoch` rises at
+    every opening, `restarts` counts the earlier openings in this run, and `sequence` counts the
+    commits without gaps.
     """
 
     def __init__(
@@ -249,13 +224,8 @@ class OwnedDatabase:
     def begin(self) -> None:
         """Start a write transaction, after a checkpoint if one is due.
 
-        The checkpoint comes here rather than after the last commit, whose callers have their
-        answers by now.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED; another process has become the owner. Nothing was
-                written, and this process must end.
-            sqlite3.Error: the disk failed; this process must end.
+        A checkpoint here does not delay the answers to the previous commit. After any error this
+        process must exit; E_STORE_REFUSED means that another process has become the owner.
         """
         if self.wal.is_due():
             self._checkpoint()
@@ -267,9 +237,7 @@ class OwnedDatabase:
     def commit(self) -> None:
         """Make the transaction durable, then raise the high-water mark.
 
-        Raises:
-            sqlite3.Error, OSError: the outcome is unknown; this process must end without answering
-                any caller.
+        After an error the outcome is unknown, and this process must exit without answering.
         """
         sequence, began_s = self.sequence + 1, time.perf_counter()
         try:
@@ -287,25 +255,23 @@ class OwnedDatabase:
         self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
 
     def rollback(self) -> None:
-        """Undo the transaction, if one is open."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
 
     def has_room(self, now_ms: int) -> bool:
-        """Whether new work may begin: the reserved space is held, or could be reserved again now.
+        """Whether new work may begin: the reserved space is held, or could be reserved again.
 
-        Args:
-            now_ms: any clock, ms; reserving is tried once a second.
+        Reserving is tried once a second; `now_ms` may come from any clock.
         """
         if self._reserved.is_due(now_ms) and self._checkpoint() and self._reserved.refill():
             self.wal.limit(self._files.wal_pages)
         return self._reserved.held
 
     def make_room(self, error: BaseException) -> bool:
-        """Release the reserved space if this error says that the disk is full; roll back first.
+        """Release the reserved space if this error means a full disk; roll back first.
 
-        Returns:
-            Whether the failed work can be tried again; it must not begin anything new then.
+        Returns whether the failed work can be retried, in which case it must not begin anything
+        new.
         """
         name_cause(self._files, self.path, error)
         if not is_full(error) or not self._reserved.release(error):
@@ -314,12 +280,10 @@ class OwnedDatabase:
         return True
 
     def meta(self, name: str, default: Any = None) -> Any:
-        """Read a value of the table `meta`."""
         row = self.connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone()
         return default if row is None else row[0]
 
     def set_meta(self, name: str, value: str | int | bytes) -> None:
-        """Write a value of the table `meta` as part of the open transaction."""
         self.connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, value))
 
     def close(self) -> None:
@@ -378,9 +342,6 @@ class OwnedDatabase:
 
         Machines do not share the index of the write-ahead log, so the second one may read old
         pages.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED; nothing was changed.
         """
         kind = self._files.network(self.path)
         if not kind:
@@ -437,12 +398,9 @@ class OwnedDatabase:
     def _sync_mark_and_directory(self) -> None:
         """Sync the mark, and the directory that names the write-ahead log.
 
-        SQLite syncs the directory of a new log too, but ignores an error of that.
-
-        Raises:
-            OSError: EIO also where there was no room (a thin volume, a server's quota): whatever
-                the reason, a failed sync leaves pages that are wrongly marked clean, and must not
-                be treated as a full disk.
+        SQLite also syncs the directory of a new log, but ignores errors there. A lack of space (a
+        thin volume, a server's quota) is raised as EIO: any failed sync leaves pages that are
+        wrongly marked clean, so it must not be treated as a full disk.
         """
         try:
             self._mark.sync()
@@ -566,11 +524,7 @@ def _check(
 
 
 def open_reader(path: Path, files: Files = REAL_FILES) -> sqlite3.Connection:
-    """Open a database to read one snapshot of it, with or without a live owner.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED where it is missing or cannot be read as a database of raytx.
-    """
+    """Open one snapshot of a database, with or without a live owner, or raise E_STORE_REFUSED."""
     try:
         _refuse_other_machine(path, files)
         before = files.identity(path)
@@ -638,16 +592,7 @@ def _begin_snapshot(connection: sqlite3.Connection) -> None:
 
 
 def check_meta(found: dict[str, Any], path: Path, kind: str) -> None:
-    """Refuse a database whose table `meta` is damaged or names another kind.
-
-    Args:
-        found: the table's values by name.
-        path: of the database, for the error.
-        kind: what it must be for.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED.
-    """
+    """Refuse a database whose table `meta` is damaged or names another kind."""
     for name, expected in _META_TYPES.items():
         if type(found.get(name)) is not expected:
             raise refused(path, f"it is damaged: its meta value {name!r} is {found.get(name)!r}")
@@ -659,12 +604,7 @@ def check_meta(found: dict[str, Any], path: Path, kind: str) -> None:
 
 @contextlib.contextmanager
 def refuse_damaged(path: Path) -> Iterator[None]:
-    """Refuse a database whose content cannot be read within this block.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED.
-        sqlite3.Error, StoreError: the disk is full or fails, which may pass.
-    """
+    """Raise E_STORE_REFUSED if the block cannot read the content; transient errors pass through."""
     try:
         yield
     except (sqlite3.Error, StoreError) as error:
@@ -702,5 +642,5 @@ def _unreadable(path: Path, error: sqlite3.Error) -> DefiniteError:
 
 
 def _may_pass(error: Exception) -> bool:
-    """Whether the cause may pass, so that opening the database again can succeed."""
+    """Whether the cause is transient, so that opening the database again can succeed."""
     return is_full(error) or is_io_error(error) or lacks_index(error)

@@ -1,8 +1,8 @@
-"""Bring a database that an older program wrote to this program's schema.
+"""Upgrade a database of an earlier release to this program's schema.
 
-That happens within the transaction in which the owner takes the database over. A new database is
-created as its first schema with every migration after it, so it cannot differ from a migrated one.
-The schema's number is stored in the database and rises by one with every migration.
+Migrations run in the transaction in which the owner takes over the database. A new database gets
+the first schema and then every migration, so it cannot differ from a migrated one. The stored
+schema number rises by one with every migration.
 """
 
 from __future__ import annotations
@@ -24,11 +24,10 @@ FIRST_SCHEMA = 1
 
 
 class MigrationError(Exception):
-    """A migration failed for a reason that remains when it is repeated."""
+    """A migration failed, and would fail again."""
 
 
 def schema_after(migrations: tuple[Migration, ...]) -> int:
-    """The schema's number after all of these migrations."""
     return FIRST_SCHEMA + len(migrations)
 
 
@@ -43,19 +42,10 @@ def statements(*sql: str) -> Migration:
 
 
 def migrate(connection: sqlite3.Connection, found: int, migrations: tuple[Migration, ...]) -> int:
-    """Apply the missing migrations inside the open transaction; its commit stores all or none.
+    """Apply the migrations after schema `found` in the open transaction; return the new schema.
 
-    Args:
-        connection: with an open transaction.
-        found: the database's schema.
-        migrations: of its kind, from the first: it leads from schema 1 to 2.
-
-    Returns:
-        The new schema.
-
-    Raises:
-        MigrationError: a migration failed; a rollback of the transaction undoes all of them.
-        sqlite3.Error, OSError: the disk is full or fails; it can be tried again.
+    After a `MigrationError`, a rollback undoes all of them. Disk errors pass through, since they
+    can be retried.
     """
     for number, apply in enumerate(migrations[found - FIRST_SCHEMA :], found + 1):
         try:
@@ -70,11 +60,7 @@ def migrate(connection: sqlite3.Connection, found: int, migrations: tuple[Migrat
 
 
 def refuse_newer(path: Path, schema: int, migrations: tuple[Migration, ...]) -> None:
-    """Refuse a database that a newer program has written or migrated.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED.
-    """
+    """Raise E_STORE_REFUSED for a database that a newer program has written or migrated."""
     known = schema_after(migrations)
     if schema > known:
         raise incompatible(
@@ -91,18 +77,9 @@ def check_readable(
     *,
     oldest: int | None = None,
 ) -> None:
-    """Refuse, and close, a connection to a schema that this program cannot read.
+    """Close the connection and raise E_STORE_REFUSED if this program cannot read its schema.
 
-    A reader never migrates a database.
-
-    Args:
-        connection: to the database.
-        path: of the database.
-        migrations: of its kind.
-        oldest: the oldest schema that can be read like the newest one; None = only the newest.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED.
+    Readers never migrate. They accept the schemas from `oldest` on, by default only the newest.
     """
     row = connection.execute("SELECT value FROM meta WHERE name = 'schema'").fetchone()
     schema = row[0] if row else None

@@ -177,22 +177,10 @@ READABLE_SCHEMA: Final = 1
 
 
 def create_log(path: Path, files: Files = REAL_FILES) -> str:
-    """Create the transaction log's database, or find the existing one; returns its uuid.
-
-    See `create_database`.
-    """
+    """Create the log's database like `create_database`, and return its uuid."""
     return create_database(path, LOG_SCHEMA, LOG_KIND, files, LOG_MIGRATIONS)
 
 
 def create_store(path: Path, service: str, files: Files = REAL_FILES) -> str:
-    """Create a service's database, never over existing data.
-
-    It is durable when this returns, and may be called again after a crash.
-
-    Returns:
-        Its uuid.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED or E_DATA_DIR.
-    """
+    """Create a service's database like `create_database`, and return its uuid."""
     return create_database(path, SCHEMA_SQL, service_kind(service), files, STORE_MIGRATIONS)

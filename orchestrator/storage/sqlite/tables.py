@@ -70,8 +70,6 @@ _END: Final[tuple[str, str]] = (AFTER_HEX, "")
 
 
 class SqliteSql(Sql):
-    """Reads through one connection."""
-
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
 
@@ -91,23 +89,13 @@ class SqliteSql(Sql):
 
 
 class SqliteTables(Tables):
-    """A database file, open for its owner.
+    """An existing database file, open for its owner; the arguments are those of `OwnedDatabase`.
 
-    Args:
-        path: an existing database.
-        kind: what it must be for.
-        run: the deployment's run.
-        expected_uuid: refuse a database with another uuid; "" = accept any.
-        files: the disk.
-        reserved_bytes: see `OwnedDatabase`.
-
-    Raises:
-        DefiniteError: E_STORE_REFUSED, naming the file and the reason.
-        StoreError: the disk is full or fails; open it again.
+    Opening raises E_STORE_REFUSED, or a `StoreError` that can be retried.
     """
 
     _MIGRATIONS: ClassVar[tuple[Migration, ...]]
-    # The statement for each list of a turn's changes
+    # The statement for each list of changes
     _STATEMENTS: ClassVar[Mapping[str, str]]
 
     def __init__(
@@ -235,8 +223,6 @@ class SqliteTables(Tables):
 
 
 class SqliteLogTables(SqliteTables, SqlLogTables):
-    """The log's database, open for its owner; arguments and errors as of `SqliteTables`."""
-
     _MIGRATIONS = LOG_MIGRATIONS
     # SQLite prefers to read all transactions, which are in order, to sorting the few open ones.
     _OPEN_HINT = "INDEXED BY transactions_open"
@@ -366,8 +352,6 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
 
 
 class SqliteServiceTables(SqliteTables, SqlServiceTables):
-    """A service's database, open for its owner; arguments and errors as of `SqliteTables`."""
-
     _MIGRATIONS = STORE_MIGRATIONS
     _STATEMENTS: ClassVar[Mapping[str, str]] = {
         "new": f"INSERT OR FAIL {_ROW}",
@@ -397,7 +381,7 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
     def values(self, keys: Sequence[str]) -> list[Columns]:
         if len(keys) != 1:
             return super().values(keys)
-        # Handlers ask several times an order, so this saves every call.
+        # Handlers read several keys per order, so this path avoids every extra call.
         try:
             return self.database.connection.execute(
                 "SELECT key, value, crc FROM state WHERE key = ?", keys
@@ -448,5 +432,5 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
 
 def store_error(error: Exception) -> StoreError:
-    """The port's error for one of SQLite or of the operating system."""
+    """Translate an error of SQLite or of the operating system."""
     return StoreFullError(str(error)) if is_full(error) else StoreError(str(error))
