@@ -155,7 +155,8 @@ class LogStore:
         tables, partitions = self.tables, request.partitions
         self._first_wake_ms = tables.first_wake_ms()
         rows = tables.due(partitions, WAKE_CANCELLED, WAKE_CANCELLED, CANCELLED_DUE_MAX)
-        if request.limit > 0:
+        # On a full disk only cancelled sleepers wake, which releases their holds
+        if request.limit > 0 and tables.has_room(request.now_ms):
             rows += tables.due(partitions, WAKE_SIGNALLED, request.now_ms, request.limit)
         return [DueSleeper(*row) for row in rows]
 

@@ -78,12 +78,15 @@ def test_cancelled_sleepers_are_due_beyond_the_limit_and_events_precede_timeouts
     assert only(log.append(Woken(cancelled, 1, NOW))).stored.decided == decided(cancelled, ABORT)
 
 
-def test_a_full_disk_refuses_events_but_not_stages(log) -> None:
-    txn = log.flow()
+def test_a_full_disk_refuses_events_and_wakes_only_cancelled_sleepers(log) -> None:
+    txn, (cancelled,) = log.flow(), log.sleepers(1)
     log.append(event(txn))
     with patch.object(log.store.tables, "has_room", return_value=False):
         sent = event(txn, item="new"), event(txn), step(txn), wait(txn, 1)
         assert log.says(*sent) == ["FULL", "STORED", "STORED", "STORED"]
+        log.append(decided(cancelled, ABORT))
+        assert log.due() == [cancelled]
+    assert log.due() == [cancelled, txn]
 
 
 def test_the_events_of_a_flow_are_limited(engine) -> None:
