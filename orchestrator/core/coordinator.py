@@ -254,7 +254,9 @@ class Coordinator:
         elif txn.stage is Stage.NEW:
             self._call.ask_to_retry(caller, "the transaction is not durable yet")
         else:
-            self._signals.signal(caller, request, txn.begun, txn.flow.records if txn.flow else None)
+            records = txn.flow.records if txn.flow else None
+            stored = StoredTransaction(txn.begun, txn.state, txn.decided, flow=records)
+            self._signals.signal(caller, request, stored)
         return effects
 
     def loaded(self, lookup: Lookup, stored: StoredTransaction | None, now_ms: int) -> Effects:
@@ -268,7 +270,7 @@ class Coordinator:
             unknown = rejection(caller, ErrorCode.UNKNOWN, f"no {what} in the log")
             self._call.answer(caller, lookup.default or unknown)
         elif isinstance(request, SignalRequest):
-            self._signals.signal(caller, request, stored.begun, stored.flow)
+            self._signals.signal(caller, request, stored)
         elif request is None or stored.flow is None or stored.decided is not None:
             self._answer(stored, [lookup.subscriber])
         elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:

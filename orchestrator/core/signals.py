@@ -18,8 +18,8 @@ from raytx.orchestrator.core.records import (
     AppendResult,
     AppendStatus,
     Begun,
-    FlowRecords,
     Signalled,
+    StoredTransaction,
 )
 from raytx.orchestrator.core.saga import Saga, decode_plain
 from raytx.orchestrator.core.tx import check_item
@@ -41,18 +41,16 @@ class Signals:
         # The callers of each record that is on its way to the log
         self._callers: dict[Signalled, list[ReplyTo]] = {}
 
-    def signal(
-        self, caller: ReplyTo, request: SignalRequest, begun: Begun, records: FlowRecords | None
-    ) -> None:
+    def signal(self, caller: ReplyTo, request: SignalRequest, stored: StoredTransaction) -> None:
         """Append the event, or refuse it."""
         try:
-            body = self._body_of(request, begun, records)
+            body = self._body_of(request, stored)
         except DefiniteError as error:
             self._call.reject(caller, error.code, error.message)
             return
         sender = escape_control_characters(request.sender[:WHO_CHARS_MAX])
         record = Signalled(
-            begun.transaction, request.event, request.item, body, sender, self._call.wall_ms
+            stored.begun.transaction, request.event, request.item, body, sender, self._call.wall_ms
         )
         callers = self._callers.setdefault(record, [])
         if not callers:
@@ -72,12 +70,13 @@ class Signals:
             for caller in self._callers.pop(record):
                 self._call.ask_to_retry(caller)
 
-    def _body_of(self, request: SignalRequest, begun: Begun, records: FlowRecords | None) -> bytes:
+    def _body_of(self, request: SignalRequest, stored: StoredTransaction) -> bytes:
         """The body as the event's model encodes it, so that equal events have equal bytes.
 
         Raises:
             DefiniteError: the event cannot be stored; the message says why.
         """
+        begun, records = stored.begun, stored.flow
         if records is None:
             raise _not_a_flow(begun)
         if problem := check_item(request.item):
@@ -88,11 +87,14 @@ class Signals:
                 f"event: its body has {len(request.body)} bytes, at most {EVENT_BYTES_MAX}",
             )
         first = records.event(request.event, request.item)
-        if first is not None and first.body == request.body:
-            # It was accepted before, perhaps by a version that is no longer deployed
-            return first.body
         flow = self._sagas.get((begun.saga, begun.version))
+        if first is not None and first.body == request.body:
+            # It was accepted before, perhaps under another model
+            return first.body
         if not isinstance(flow, Flow):
+            if first is not None or stored.decided is not None:
+                # The log will refuse it, and say why
+                return request.body
             raise DefiniteError(
                 ErrorCode.UNKNOWN_SAGA,
                 f"flow {begun.saga!r} version {begun.version} is not in the deployed app, so the "

@@ -33,7 +33,7 @@ class Input(BaseModel):
 
 def step(name: str, *after: str, **more: Any) -> Step:
     """A step with a service of its own, whose name is the step's in upper case."""
-    if not more.get("after_commit"):
+    if not more.get("after_commit") and not more.get("after_abort"):
         more.setdefault("compensation", "undo")
     more.setdefault("request", lambda _: {"step": name})
     return Step(name=name, service=name.upper(), after=after, **more)
@@ -129,6 +129,8 @@ class CoreBench:
             told["message"],
             told["result"],
             retry_after_ms=more.get("retry_after_ms", 0),
+            execution=command.execution,
+            lock=more.get("lock"),
         )
         return self.core.receive([reply], self.now_ms)
 
