@@ -43,8 +43,6 @@ from raytx.orchestrator.values.json_documents import (
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from types import TracebackType
-
     from rich.console import RenderableType
 
     from raytx.orchestrator.client.client import Client
@@ -338,7 +336,7 @@ def read_submissions(
 
 def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     if not isinstance(value, dict):
-        raise _wrong(f"expected an object, not {_kind(value)}")
+        raise _invalid_input(f"expected an object, not {_kind(value)}")
     if "input" not in value or not value.keys() <= set(MEMBERS):
         saga = app.saga(default)
         _check_bare_input(value, saga.input)
@@ -347,17 +345,19 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         try:
             found = Submission(line, **dict(_Envelope.model_validate({"saga": default} | value)))
         except ValidationError as error:
-            raise _wrong(describe(error)) from None
+            raise _invalid_input(describe(error)) from None
         saga = app.saga(found.saga)
     _check_names(found.input, saga)
     try:
         found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
         _check_input(saga, found.input)
     except ValidationError as error:
-        raise _wrong(f"{saga.name}: {_hint(error, found.input) or describe(error)}") from None
+        raise _invalid_input(
+            f"{saga.name}: {_hint(error, found.input) or describe(error)}"
+        ) from None
     except TypeError as error:
         # Of one of the app's validators; `Saga.encode_input` treats it the same way
-        raise _wrong(f"{saga.name}: TypeError: {error}") from None
+        raise _invalid_input(f"{saga.name}: TypeError: {error}") from None
     return found
 
 
@@ -379,7 +379,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     meant = {name: near for name in unknown if (near := _near(name, MEMBERS, _ratio_needed(model)))}
     for name, near in meant.items():
         if name != near:
-            raise _wrong(f'unknown member "{field_name([name])}": write {near}')
+            raise _invalid_input(f'unknown member "{field_name([name])}": write {near}')
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (
@@ -387,7 +387,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
             if other
             else 'the member "input" is missing'
         )
-        raise _wrong(f"{problem}: {_EXPECTED_FORM}")
+        raise _invalid_input(f"{problem}: {_EXPECTED_FORM}")
 
 
 def _check_names(data: dict[str, Any], saga: Saga) -> None:
@@ -398,7 +398,9 @@ def _check_names(data: dict[str, Any], saga: Saga) -> None:
     absent = {name for name in known if name not in data}
     for name in islice((name for name in data if name not in known), _COMPARED_MAX):
         if near := _near(name, absent, _ratio_needed(saga.input)):
-            raise _wrong(f'{saga.name}: unknown member "{field_name([name])}": write {near}')
+            raise _invalid_input(
+                f'{saga.name}: unknown member "{field_name([name])}": write {near}'
+            )
 
 
 def _hint(error: ValidationError, data: dict[str, Any]) -> str:
@@ -452,12 +454,12 @@ def _ratio_needed(model: type[BaseModel]) -> float:
 
 def _near(name: str, among: Iterable[str], ratio: float) -> str:
     """Return the name that was probably meant; "" where none is similar."""
-    plain = {_plain(one): one for one in among}
-    found = difflib.get_close_matches(_plain(name), plain, n=1, cutoff=ratio)
+    plain = {_letters(one): one for one in among}
+    found = difflib.get_close_matches(_letters(name), plain, n=1, cutoff=ratio)
     return plain[found[0]] if found else ""
 
 
-def _plain(name: str) -> str:
+def _letters(name: str) -> str:
     return "".join(filter(str.isalnum, name.casefold()))
 
 
@@ -487,7 +489,7 @@ def _kind(value: Any) -> str:
     return kinds.get(type(value), "a number")
 
 
-def _wrong(problem: str) -> DefiniteError:
+def _invalid_input(problem: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, problem)
 
 
@@ -513,12 +515,7 @@ class Outcomes:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stack.close()
 
     @property

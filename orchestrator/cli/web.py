@@ -12,7 +12,7 @@ import ssl
 import sys
 import webbrowser
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -105,6 +105,21 @@ PrivateKey = Annotated[
 ]
 
 
+class WebServer(NamedTuple):
+    """A listening socket, and its TLS files if it has any."""
+
+    host: str
+    listener: socket.socket
+    certificate: Path | None = None
+    private_key: Path | None = None
+
+    @property
+    def url(self) -> str:
+        scheme = "http" if self.certificate is None else "https"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{scheme}://{host}:{self.listener.getsockname()[1]}/"
+
+
 def console(
     context: typer.Context,
     *,
@@ -112,9 +127,7 @@ def console(
     host: Annotated[
         str, typer.Option(help="Address to listen on; by default only this machine reaches it.")
     ] = "127.0.0.1",
-    port: Annotated[
-        int, typer.Option(min=0, max=65_535, help="0 = any free port.")
-    ] = CONSOLE_PORT_DEFAULT,
+    port: Port = CONSOLE_PORT_DEFAULT,
     open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
     login: Annotated[
         bool, typer.Option("--login", help="Ask for the token on loopback, too.")
@@ -138,58 +151,32 @@ def console(
         check_packages("console", CONSOLE_PACKAGES)
         place = existing(data)
         check_certificate(certificate, private_key)
-        listener = listen(host, port)
-        try:
-            access = _access(
-                place,
-                host,
-                listener,
-                login=login,
-                new_token=new_token,
-                names=allow_host or [],
-                over_tls=certificate is not None,
-            )
-            url = url_of(host, listener, over_tls=access.over_tls)
-            typer.echo(f"console of {place.data}: {url}  (Ctrl-C ends it)")
+        with listen(host, port) as listener:
+            server = WebServer(host, listener, certificate, private_key)
+            access = _access(place, server, allow_host or [], login=login, new_token=new_token)
+            typer.echo(f"console of {place.data}: {server.url}  (Ctrl-C ends it)")
             _print_token(access, place)
             if open_browser:
-                webbrowser.open(url)
-            _run_console(
-                place,
-                app_path(place, app, str(context.obj)),
-                access,
-                listener,
-                certificate,
-                private_key,
-            )
-        finally:
-            listener.close()
+                webbrowser.open(server.url)
+            _run_console(place, app_path(place, app, str(context.obj)), access, server)
 
 
 def _access(
-    place: Place,
-    host: str,
-    listener: socket.socket,
-    *,
-    login: bool,
-    new_token: bool,
-    names: list[str],
-    over_tls: bool,
+    place: Place, server: WebServer, names: list[str], *, login: bool, new_token: bool
 ) -> Access:
     # Starlette belongs to the extra
     from raytx.orchestrator.console import security  # noqa: PLC0415
 
-    address, port = listener.getsockname()[:2]
+    address, port = server.listener.getsockname()[:2]
     on_loopback = is_loopback(address)
-    own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), host]
+    own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), server.host]
     needs_token = login or new_token or not on_loopback
+    token = security.AccessToken(place.path / TOKEN_FILE, renew=new_token) if needs_token else None
     return security.Access(
-        token=security.AccessToken(place.path / TOKEN_FILE, renew=new_token)
-        if needs_token
-        else None,
+        token=token,
         names=frozenset(name.lower() for name in ("localhost", *own, *names)),
         any_address=not on_loopback,
-        over_tls=over_tls,
+        over_tls=server.certificate is not None,
         cookie=f"raytx_console_{port}",
     )
 
@@ -211,14 +198,7 @@ def _print_token(access: Access, place: Place) -> None:
         )
 
 
-def _run_console(  # noqa: PLR0917
-    place: Place,
-    app: str,
-    access: Access,
-    listener: socket.socket,
-    certificate: Path | None,
-    private_key: Path | None,
-) -> None:
+def _run_console(place: Place, app: str, access: Access, server: WebServer) -> None:
     # Only this command needs them
     from raytx.orchestrator.console.connection import Connection  # noqa: PLC0415
     from raytx.orchestrator.console.queries import Queries  # noqa: PLC0415
@@ -232,9 +212,7 @@ def _run_console(  # noqa: PLR0917
     try:
         run_server(
             site,
-            listener,
-            certificate,
-            private_key,
+            server,
             connections_max=CONSOLE_CONNECTIONS_MAX,
             shutdown_s_max=CONSOLE_SHUTDOWN_S_MAX,
         )
@@ -271,14 +249,13 @@ def serve(
         token = _token(token_file, host)
         urls = _webhooks(webhook or [])
         secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
-        listener = listen(host, port)
         # The packages of the extra, and Ray's client, take a second to import
         from raytx.orchestrator.client.client import connect  # noqa: PLC0415
         from raytx.orchestrator.serve.app import create_app  # noqa: PLC0415
 
         place = place_at(data)
         with (
-            listener,
+            listen(host, port) as listener,
             connect(
                 place.path, app=app_path(place, app, str(context.obj)), address=address
             ) as client,
@@ -292,22 +269,23 @@ def serve(
                 allowed_origins=allow_origin or [],
                 path_prefix=path_prefix,
             )
-            url = url_of(host, listener, over_tls=certificate is not None) + path_prefix.lstrip("/")
-            typer.echo(f"HTTP API of {place.data}: {url}  (Ctrl-C ends it)")
-            # What is loaded now stays: the collector need not look at it again
-            gc.collect()
-            gc.freeze()
-            run_server(
-                api,
-                listener,
-                certificate,
-                private_key,
-                connections_max=API_CONNECTIONS_MAX,
-                shutdown_s_max=API_SHUTDOWN_S_MAX,
-                before_shutdown=api.state.end_waits,
-                lifespan=True,
-                outgoing_max=api.state.webhook_sockets,
-            )
+            _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
+
+
+def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:
+    typer.echo(f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (Ctrl-C ends it)")
+    # Everything loaded so far is permanent, so the garbage collector can skip it
+    gc.collect()
+    gc.freeze()
+    run_server(
+        api,
+        server,
+        connections_max=API_CONNECTIONS_MAX,
+        shutdown_s_max=API_SHUTDOWN_S_MAX,
+        before_shutdown=api.state.end_waits,
+        lifespan=True,
+        outgoing_max=api.state.webhook_sockets,
+    )
 
 
 def _token(file: Path | None, host: str) -> str | None:
@@ -399,17 +377,9 @@ def listen(host: str, port: int) -> socket.socket:
         ) from None
 
 
-def url_of(host: str, listener: socket.socket, *, over_tls: bool) -> str:
-    """The URL of a server that listens."""
-    shown = f"[{host}]" if ":" in host else host
-    return f"{'https' if over_tls else 'http'}://{shown}:{listener.getsockname()[1]}/"
-
-
 def run_server(
     app: Any,
-    listener: socket.socket,
-    certificate: Path | None,
-    private_key: Path | None,
+    server: WebServer,
     *,
     connections_max: int,
     shutdown_s_max: int,
@@ -449,13 +419,13 @@ def run_server(
         lifespan="on" if lifespan else "off",
         limit_concurrency=served_max,
         timeout_graceful_shutdown=shutdown_s_max,
-        ssl_certfile=certificate,
-        ssl_keyfile=private_key,
+        ssl_certfile=server.certificate,
+        ssl_keyfile=server.private_key,
     )
     # Uvicorn raises the signal again after its orderly shutdown
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit(0))
-    Server(config).run([listener])
+    Server(config).run([server.listener])
 
 
 def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import atexit
+import operator
 import os
 import time
 import uuid
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from pydantic import BaseModel
@@ -32,7 +32,13 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.core.trace_context import parse, problem_of
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    OverloadedError,
+    RaytxError,
+)
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
@@ -50,6 +56,18 @@ class _Used(NamedTuple):
     saga: Saga
     shapes: dict[str, Shape]
     check: FieldCheck | None
+
+    def encode(self, data: Any) -> bytes:
+        if self.check is not None:
+            self.check.check(data)
+        try:
+            return self.saga.encode_input(data)
+        except DefiniteError:
+            # The input may contain numpy values, which models refuse and no codec encodes
+            plain = as_python(data)
+            if plain is data:
+                raise
+        return self.saga.encode_input(plain)
 
 
 class Client:
@@ -70,12 +88,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:
@@ -121,33 +134,21 @@ class Client:
         used = self._used.get(name) if isinstance(name, str) else None
         if used is None or used.shapes is not self.deployment.input_shapes:
             used = self._look_up(name)
-        definition, _, check = used
         key = uuid.uuid4().hex if key is None else _checked_key(key)
         if deadline_ms is not None:
             check_deadline(deadline_ms or -1)
-        if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}",
-            )
+        if type(wait_ms) is not int or wait_ms:
+            _check_wait(wait_ms)
         untraced = traceparent is None and self._current_traceparent is None
         trace = "" if untraced else self._place_in_trace(traceparent)
-        refusal = self._connection.refusal(key, definition.name)
-        if wait_ms and isinstance(refusal, OverloadedError):
-            refusal = None
         # Before the input is encoded, since a refusal must cost next to nothing
-        if refusal is not None:
-            handle = Handle(key, 0, self.cancel_handle)
-            handle.settle(None, refusal)
-            return handle
-        if check is not None:
-            check.check(data)
-        payload = _encoded(definition, data)
+        refusal = self._connection.refusal(key, name)
+        if refusal is not None and not (wait_ms and isinstance(refusal, OverloadedError)):
+            return self._refused(key, refusal)
+        payload = used.encode(data)
         return self._connection.request(
             key,
-            lambda number: SubmitRequest(
-                number, key, definition.name, payload, deadline_ms or 0, trace
-            ),
+            lambda number: SubmitRequest(number, key, name, payload, deadline_ms or 0, trace),
             self.cancel_handle,
             wait_ms=wait_ms,
         )
@@ -269,6 +270,11 @@ class Client:
             return self.cancel(key=handle.key)
         return self.cancel(transaction=handle.transaction)
 
+    def _refused(self, key: str, refusal: RaytxError) -> Handle:
+        handle = Handle(key, 0, self.cancel_handle)
+        handle.settle(None, refusal)
+        return handle
+
     def _look_up(self, name: str) -> _Used:
         saga = self.deployment.app.saga(name)
         shapes, before = self.deployment.current_input_shapes(), self._used.get(name)
@@ -348,12 +354,12 @@ def connect(
             return Client(deployment)
         except IndefiniteError:
             # An embedded deployment ends once its last user has left it; any other may restart
-            stays = deployment.record.keeper
+            is_standalone = deployment.record.keeper
             # On a cluster another supervisor may be about to take over
-            is_final = stays and not deployment.record.on_cluster and deployment.serves()
+            is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
             if is_final or time.monotonic() > until_s:
                 raise
-        if not stays:
+        if not is_standalone:
             deployment.wait_for_end()
         if deployment.place.is_shared:
             time.sleep(REJOIN_S)
@@ -382,15 +388,12 @@ def _current_traceparent_reader() -> Callable[[], str]:
     return current_traceparent
 
 
-def _encoded(saga: Saga, data: Any) -> bytes:
-    try:
-        return saga.encode_input(data)
-    except DefiniteError:
-        # The input may have values of numpy, which models refuse and no codec encodes
-        plain = as_python(data)
-        if plain is data:
-            raise
-    return saga.encode_input(plain)
+def _check_wait(wait_ms: int) -> None:
+    if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}",
+        )
 
 
 def _encoded_request(query: str, request: Any) -> bytes:
@@ -453,22 +456,13 @@ def _converted(value: Any, known: dict[int, Any]) -> Any:
     return _from_pandas(value) if library == "pandas" else value
 
 
-def _converted_parts(
-    value: dict[Any, Any] | list[Any] | tuple[Any, ...], known: dict[int, Any]
-) -> Any:
-    if not isinstance(value, dict):
-        parts = [_converted(item, known) for item in value]
-        return (
-            parts if any(new is not old for new, old in zip(parts, value, strict=True)) else value
-        )
-    keys, items = (
-        [_converted(item, known) for item in part] for part in (value.keys(), value.values())
-    )
-    changed = any(
-        new is not old
-        for new, old in zip((*keys, *items), (*value.keys(), *value.values()), strict=True)
-    )
-    return dict(zip(keys, items, strict=True)) if changed else value
+def _converted_parts(value: Any, known: dict[int, Any]) -> Any:
+    is_dict = isinstance(value, dict)
+    old = [*value, *value.values()] if is_dict else value
+    new = [_converted(item, known) for item in old]
+    if all(map(operator.is_, new, old)):
+        return value
+    return dict(zip(new[: len(value)], new[len(value) :], strict=True)) if is_dict else new
 
 
 def _from_numpy(value: Any) -> Any:

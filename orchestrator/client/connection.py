@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping
 from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import uvloop
@@ -34,7 +34,8 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import Transport
+from raytx.orchestrator.core.settings import Settings, Transport
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.errors import (
     ErrorCode,
@@ -43,16 +44,11 @@ from raytx.orchestrator.errors import (
     RaytxError,
     RefusedForNowError,
 )
-from raytx.orchestrator.rpc.batching import BatchingClient, Channel, Port
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.connection import SocketTransport
-from raytx.orchestrator.rpc.transport import service_actor, shard_actor
+from raytx.orchestrator.rpc.transport import ActorPort, MakePort, service_actor, shard_actor
+from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.settings import Settings
-    from raytx.orchestrator.deploy.attachment import Deployment
-    from raytx.orchestrator.rpc.transport import MakePort
-    from raytx.orchestrator.storage.place import DeploymentRecord
 
 RETRY_S = 0.05
 WAITING_MAX = 100_000
@@ -79,13 +75,6 @@ _KEPT: list[object] = []
 _RETRY, _REJECTED = OutcomeStatus.RETRY, OutcomeStatus.REJECTED
 
 
-class PortFactory(Protocol):
-    """Makes the port of a shard by its index."""
-
-    def __call__(self, shard: int) -> Port:
-        """Make the port."""
-
-
 def open_connection(deployment: Deployment) -> Connection:
     """Connect to a deployment's shards, and follow the deployment when it restarts.
 
@@ -99,9 +88,6 @@ def open_connection(deployment: Deployment) -> Connection:
             make_port.reconnect()
         connection.move(record.shards, _open_max(deployment.settings))
 
-    def ended(text: str) -> None:
-        connection.fail(text)
-
     async def release() -> bool:
         if make_port is not gateway:
             make_port.close()
@@ -111,7 +97,7 @@ def open_connection(deployment: Deployment) -> Connection:
         deployment.place,
         deployment.record,
         began,
-        ended,
+        lambda text: connection.fail(text),  # noqa: PLW0108 - it is created below
         stays=deployment.used,
         connected=deployment.connected,
     )
@@ -133,7 +119,7 @@ def open_connection(deployment: Deployment) -> Connection:
     return connection
 
 
-def _no_queries(service: str) -> Port:
+def _no_queries(service: str) -> ActorPort:
     raise NotImplementedError(f"this connection has no way to service {service}")
 
 
@@ -158,9 +144,9 @@ class Connection:
     def __init__(
         self,
         shards: int,
-        port: PortFactory,
+        port: Callable[[int], ActorPort],
         *,
-        service_port: Callable[[str], Port] | None = None,
+        service_port: Callable[[str], ActorPort] | None = None,
         waiting_max: int = WAITING_MAX,
         release: Callable[[], Coroutine[Any, Any, bool]] | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
@@ -299,14 +285,7 @@ class Connection:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        for handle in list(self._handles.values()):
-            handle.settle(
-                None,
-                IndefiniteError(
-                    ErrorCode.UNREACHABLE, "the client was closed before the outcome came"
-                ),
-            )
-        self._handles.clear()
+        self._fail_handles("the client was closed before the outcome came")
         return released
 
     def leave_to_parent(self) -> None:
@@ -344,12 +323,15 @@ class Connection:
 
     def fail(self, text: str) -> None:
         """Fail all requests that wait, and all new ones, since no answer will come."""
+        self._failure = text
+        self._fail_handles(text)
+        self.queries.fail(text)
+
+    def _fail_handles(self, text: str) -> None:
         with self._lock:
-            self._failure = text
             handles, self._handles = list(self._handles.values()), {}
         for handle in handles:
             handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
-        self.queries.fail(text)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -362,9 +344,8 @@ class Connection:
             f" ({type(error).__name__}: {error})" if error else ""
         )
         log_event("client_failed", level="ERROR", code=ErrorCode.UNREACHABLE, message=text)
-        if error is None:
-            return
-        self.fail(text)
+        if error is not None:
+            self.fail(text)
 
     async def _close(self) -> bool:
         await asyncio.gather(*(caller.close() for caller in self._clients), *self._closing)
@@ -457,7 +438,8 @@ class Connection:
     def _rejected(self, shard: int, message: OutcomeMessage) -> None:
         if message.retry_after_ms:
             self._note_refusal(shard, self._sagas.get(message.number, ""), message)
-            if self._waits_on(message):
+            may_wait = message.code == ErrorCode.OVERLOADED and message.number in self._admission
+            if may_wait and self._admission.put_back(message.number, self._now_s()):
                 return
         _, error = from_message(message, "")
         assert error is not None
@@ -501,14 +483,6 @@ class Connection:
         self._clients[shard].forget(number)
         self._rejected(shard, msgspec.structs.replace(message, status=_REJECTED))
         return True
-
-    def _waits_on(self, message: OutcomeMessage) -> bool:
-        """Return whether a submit that a full shard refused goes back into the queue."""
-        return (
-            message.code == ErrorCode.OVERLOADED
-            and message.number in self._admission
-            and self._admission.put_back(message.number, self._now_s())
-        )
 
     def _note_refusal(self, shard: int, saga: str, message: OutcomeMessage) -> None:
         """Remember until when a shard is full, or lacks a service."""

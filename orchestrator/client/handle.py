@@ -26,18 +26,8 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.values.redaction import redact
 
 T = TypeVar("T")
-_SHOWN = (
-    "status",
-    "key",
-    "transaction",
-    "results",
-    "results_missing",
-    "code",
-    "message",
-    "service",
-    "step",
-    "attempts",
-)
+_SHOWN = ("status", "key", "transaction", "results", "results_missing")
+_SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
 
 
 class OutcomeKind(StrEnum):
@@ -76,7 +66,7 @@ class Outcome:
 
     def __repr__(self) -> str:
         """Show every field with a value, and the results; secrets are redacted."""
-        names = [name for name in _SHOWN if name != "results" or self.has_results]
+        names = [name for name in _SHOWN + _SHOWN_OF_ABORT if name != "results" or self.has_results]
         shown = {name: getattr(self, name) for name in names} | {"status": str(self.status)}
         fields = ", ".join(f"{name}={redact(value)!r}" for name, value in shown.items() if value)
         return f"Outcome({fields})"

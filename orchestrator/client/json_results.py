@@ -5,21 +5,18 @@ A client gets both as plain data, which has lost the aliases and JSON serializer
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from pydantic import BaseModel
+
+from raytx.actors.runtime.query import Query
 from raytx.actors.service import Service
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.values.codec import is_plain_in_json, stored_reader, to_plain
 from raytx.orchestrator.values.json_documents import json_form, redacted_form
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from pydantic import BaseModel
-
-    from raytx.actors.runtime.query import Query
-    from raytx.orchestrator.runtime.app import App
 
 
 def json_results(

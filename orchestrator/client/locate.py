@@ -42,10 +42,8 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     if module not in (MAIN, _name_of(main)):
         return app, None
     found = getattr(main, attribute, None)
-    # The script has not defined it yet, or never will: importing it will show
-    if not isinstance(found, App):
-        return f"{_importable(main)}:{attribute}", None
-    return f"{_importable(main)}:{attribute}", found
+    # If the script has not defined it yet, importing the script will show whether it ever does
+    return f"{_importable(main)}:{attribute}", found if isinstance(found, App) else None
 
 
 def named_directory(data: str | Path) -> Path:

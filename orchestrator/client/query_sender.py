@@ -4,10 +4,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,11 +29,8 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RaytxError,
 )
-from raytx.orchestrator.rpc.batching import BatchingClient, Channel, Port
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel
+from raytx.orchestrator.rpc.transport import ActorPort
 
 # Queries of one client without an answer
 WAITING_MAX = 10_000
@@ -55,7 +54,7 @@ class QuerySender:
         port: makes the port of a service by its name.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, port: Callable[[str], Port]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, port: Callable[[str], ActorPort]) -> None:
         self._loop, self._port = loop, port
         self._numbers = itertools.count(1)
         self._waiting: dict[int, _Waiting] = {}
@@ -132,11 +131,10 @@ class QuerySender:
                 )
         for service, queries in by_service.items():
             if service not in self._clients:
-                self._clients[service] = self._make_client(service)
+                self._clients[service] = BatchingClient(
+                    self._port(service), _QueryChannel(self, service)
+                )
             self._clients[service].send(queries)
-
-    def _make_client(self, service: str) -> BatchingClient[QueryRequest, QueryReply]:
-        return BatchingClient(self._port(service), _QueryChannel(self, service))
 
     def _deliver(self, service: str, replies: list[QueryReply]) -> None:
         again: list[int] = []

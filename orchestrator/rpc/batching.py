@@ -24,9 +24,10 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.rpc.transport import ActorPort
 
 CALLS_IN_FLIGHT = 2
 # Operations in a call, an append or a service's commit. With more, the stages of a busy deployment
@@ -49,17 +50,6 @@ RECONNECT_S_MAX = 0.1
 Op = TypeVar("Op")
 Result = TypeVar("Result")
 Item = TypeVar("Item")
-
-
-class Port(Protocol):
-    """The destination of a client's calls; the transport decides how the bytes get there."""
-
-    async def call(self, payload: bytes) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the operations may or may not have been done.
-        """
 
 
 class Channel(ABC, Generic[Op, Result]):
@@ -120,7 +110,7 @@ class _Tally:
 class BatchingClient(Generic[Op, Result]):
     """Sends operations to one server, on one event loop."""
 
-    def __init__(self, port: Port, channel: Channel[Op, Result]) -> None:
+    def __init__(self, port: ActorPort, channel: Channel[Op, Result]) -> None:
         self._port, self._channel = port, channel
         self._outstanding: dict[Hashable, Op] = {}
         self._unsent: dict[Hashable, Op] = {}
@@ -206,12 +196,8 @@ class BatchingClient(Generic[Op, Result]):
     def _send_beside(self) -> None:
         """Send what has gathered for long enough beside the call that is under way."""
         self._gathered = None
-        if (
-            self._unsent
-            and not self._closed
-            and not self._broken
-            and len(self._calls) < CALLS_IN_FLIGHT
-        ):
+        is_usable = not self._closed and not self._broken
+        if self._unsent and is_usable and len(self._calls) < CALLS_IN_FLIGHT:
             self._start(self._take())
 
     def _take(self) -> list[Op]:

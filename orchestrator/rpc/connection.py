@@ -9,7 +9,8 @@ import socket
 import time
 import weakref
 from collections import Counter
-from typing import TYPE_CHECKING, Protocol, cast
+from collections.abc import Callable
+from typing import Protocol, cast
 
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.framing import (
@@ -29,30 +30,21 @@ from raytx.orchestrator.rpc.framing import (
     frame,
 )
 from raytx.orchestrator.rpc.server import is_same_user, this_host
+from raytx.orchestrator.rpc.transport import ActorPort
 from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 CONNECT_S_MAX = 3.0
 # After a failure, calls go through Ray for so long before a socket is tried again
 FALLBACK_S = 10.0
 
 
-class FallbackPort(Protocol):
-    """A method of an actor over the way that always works: through Ray, or by the gateway."""
+class FallbackPort(ActorPort, Protocol):
+    """A port that always works: through Ray, or through the gateway."""
 
     @property
     def timeout_s(self) -> float | None:
-        """Seconds until the outcome counts as unknown; None where the other side sets the limit."""
-
-    async def call(self, payload: Payload | str) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
+        """Seconds until the outcome counts as unknown; None if the other side sets the limit."""
 
 
 class SocketTransport:

@@ -10,19 +10,16 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.server import Endpoint, this_host
+from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.storage.place import Address
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 
 # Payloads that are too long for a connection between actors come this way
 FRAME_BYTES_MAX = 2**31 - 1
@@ -109,12 +106,10 @@ class Gateway:
 
     async def _call(self, payload: bytes) -> bytes:
         call = _CALLS.decode(payload)
-        method = self._methods.get((call.actor, call.method))
-        if method is None:
-            method = self._methods[call.actor, call.method] = self._make_port(
-                call.actor, call.method
-            )
-        return await method.call(call.payload)
+        target = call.actor, call.method
+        if target not in self._methods:
+            self._methods[target] = self._make_port(*target)
+        return await self._methods[target].call(call.payload)
 
     async def _statuses(self, timeout_ms: int) -> bytes:
         return encode(await self._loop.run_in_executor(None, self._ask_statuses, timeout_ms / 1000))

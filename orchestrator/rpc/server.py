@@ -11,9 +11,10 @@ import socket
 import struct
 import uuid
 from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.framing import (
@@ -35,9 +36,6 @@ from raytx.orchestrator.rpc.framing import (
 from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.storage.processes import boot_id
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
 
 HANDSHAKE_S_MAX = 5.0
 # Connections without a handshake at one time
@@ -76,7 +74,7 @@ class Endpoint:
         self.refused: Counter[str] = Counter()
         self.incarnation, self.token = uuid.uuid4().hex, secrets.token_bytes(32)
         self.unauthenticated, self.closed = 0, False
-        self._sessions: set[_Session] = set()
+        self.sessions: set[_Session] = set()
         # One for this host, one for others
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}
 
@@ -122,8 +120,8 @@ class Endpoint:
                 for _ in range(3):
                     await asyncio.sleep(0)
                 server.close()
-        while self._sessions:
-            for session in list(self._sessions):
+        while self.sessions:
+            for session in list(self.sessions):
                 session.end()
             # A connection closes in one of the event loop's next turns
             await asyncio.sleep(0)
@@ -139,14 +137,6 @@ class Endpoint:
                 refused=self.refused[reason],
                 message="the other side does not follow the protocol of this deployment",
             )
-
-    def add(self, session: _Session) -> None:
-        """Register a new connection."""
-        self._sessions.add(session)
-
-    def remove(self, session: _Session) -> None:
-        """Forget a connection that has ended."""
-        self._sessions.discard(session)
 
     @property
     def _path(self) -> str:
@@ -177,7 +167,7 @@ class _Session(asyncio.Protocol):
         # uvloop's transports do not inherit from asyncio's
         self._transport = cast("asyncio.Transport", transport)
         detect_lost_host(self._transport)
-        self._endpoint.add(self)
+        self._endpoint.sessions.add(self)
         self._endpoint.unauthenticated += 1
         self._handshake_timer = asyncio.get_running_loop().call_later(
             HANDSHAKE_S_MAX, self._refuse, "silent"
@@ -203,7 +193,7 @@ class _Session(asyncio.Protocol):
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the calls of this connection: their answers cannot be sent."""
         self._end_handshake()
-        self._endpoint.remove(self)
+        self._endpoint.sessions.discard(self)
         for call in self._calls:
             call.cancel()
 
@@ -240,26 +230,20 @@ class _Session(asyncio.Protocol):
             response = Response(request.number, done=True, answer=await method(request.payload))
         except RaytxError as error:
             response = Response(request.number, done=False, answer=str(error).encode())
-        except Exception as error:  # noqa: BLE001 - the caller must hear of it, as closed Ray
+        except Exception as error:  # noqa: BLE001 - reported to the caller, as Ray would
             text = f"{type(error).__name__}: {error}"
             log_event("call_failed", level="ERROR", status=request.method, message=text)
             response = Response(request.number, done=False, answer=text.encode())
         if not self._transport.is_closing():
-            length = len(response.answer)
-            fits = length <= self._endpoint.frame_bytes_max - ENVELOPE_BYTES
-            self._transport.write(
-                frame(response if fits else _too_long_response(request.number, length))
-            )
+            if (size := len(response.answer)) > self._endpoint.frame_bytes_max - ENVELOPE_BYTES:
+                text = f"its answer of {size} bytes is too long for a frame: the retry uses Ray"
+                response = Response(request.number, done=False, answer=text.encode(), too_long=True)
+            self._transport.write(frame(response))
 
     def _refuse(self, reason: str) -> None:
         if not self._transport.is_closing():
             self._endpoint.count(reason)
             self._transport.abort()
-
-
-def _too_long_response(number: int, length: int) -> Response:
-    text = f"its answer of {length} bytes is too long for a frame: Ray carries the next one"
-    return Response(number, done=False, answer=text.encode(), too_long=True)
 
 
 def is_same_user(sock: socket.socket) -> bool:

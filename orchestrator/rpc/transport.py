@@ -229,11 +229,8 @@ async def _answered(calls: Mapping[K, Awaitable[T]], silent: list[IndefiniteErro
     """Wait for all calls at once; return the answers by key, and add the errors to `silent`."""
     found = await asyncio.gather(*map(_attempt, calls.values()))
     silent.extend(answer for answer in found if isinstance(answer, IndefiniteError))
-    return {
-        key: answer
-        for key, answer in zip(calls, found, strict=True)
-        if not isinstance(answer, IndefiniteError)
-    }
+    pairs = zip(calls, found, strict=True)
+    return {key: answer for key, answer in pairs if not isinstance(answer, IndefiniteError)}
 
 
 async def _attempt(call: Awaitable[T]) -> T | IndefiniteError:

@@ -7,26 +7,22 @@ import gc
 import os
 import time
 import uuid
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from raytx.orchestrator.core.settings import unpack_settings
+from raytx.orchestrator.core.settings import LogLevel, Transport, unpack_settings
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
+from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.watchdog import Watchdog
-
-if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping
-
-    from raytx.orchestrator.core.settings import LogLevel, Transport
-    from raytx.orchestrator.rpc.transport import MakePort
 
 # Python's own thresholds suit small programs: they would start hundreds of collections a second
 GC_THRESHOLDS = (100_000, 50, 100)

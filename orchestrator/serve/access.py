@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import hmac
 import re
+from collections.abc import Iterable
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
+from starlette.requests import Request
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raytx.orchestrator.console.security import WRONG_HOST, Access
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.serve.documents import RequestError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from starlette.requests import Request
-    from starlette.types import ASGIApp, Receive, Scope, Send
 
 TOKEN_CHARS_MIN: Final = 32
 ANY_HOST: Final = "*"

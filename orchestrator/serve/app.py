@@ -5,28 +5,31 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Mapping
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from pydantic import ValidationError
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from raytx.orchestrator.client.client import connect
+from raytx.orchestrator.client.client import Client, connect
+from raytx.orchestrator.client.handle import Handle, Outcome
 from raytx.orchestrator.client.json_results import needs_saga
 from raytx.orchestrator.client.locate import named_directory
 from raytx.orchestrator.core import trace_context
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.ids import fingerprint_of
+from raytx.orchestrator.core.records import StoredTransaction
+from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.serve.access import HttpAccess, prefix_middleware
 from raytx.orchestrator.serve.documents import (
@@ -57,18 +60,8 @@ from raytx.orchestrator.values.codec import describe, field_name, input_reader
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
 from raytx.orchestrator.values.redaction import redact
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-
-    from starlette.requests import Request
-
-    from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Handle, Outcome
-    from raytx.orchestrator.core.records import StoredTransaction
-    from raytx.orchestrator.core.saga import Saga
-
-    Endpoint = Callable[[Request], Awaitable[Response]]
-    Find = Callable[[LogReader], StoredTransaction | None]
+Endpoint = Callable[[Request], Awaitable[Response]]
+Find = Callable[[LogReader], StoredTransaction | None]
 
 # How often the log is read for a transaction that has no outcome yet
 POLL_S: Final = 0.02
@@ -111,12 +104,9 @@ def create_app(
     Raises:
         DefiniteError: E_CONFIG: token, URL, secret, origin or prefix cannot be used.
     """
-    return HttpApi(
-        client,
-        HttpAccess(token, allowed_hosts, allowed_origins),
-        Webhooks(client, webhooks, webhook_secret) if webhooks else None,
-        path_prefix,
-    ).app
+    access = HttpAccess(token, allowed_hosts, allowed_origins)
+    sender = Webhooks(client, webhooks, webhook_secret) if webhooks else None
+    return HttpApi(client, access, sender, path_prefix).app
 
 
 def ray_serve_app(
@@ -216,10 +206,7 @@ class HttpApi:
 
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
-        if self._webhooks is None:
-            yield
-            return
-        async with self._webhooks:
+        async with self._webhooks or nullcontext():
             yield
 
     def _route(self, method: str, path: str, endpoint: Endpoint) -> Route:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
 from starlette.responses import Response
 
+from raytx.orchestrator.client.handle import Outcome
 from raytx.orchestrator.client.json_results import json_results
 from raytx.orchestrator.errors import (
     CATALOGUE,
@@ -20,14 +22,9 @@ from raytx.orchestrator.errors import (
     RefusedForNowError,
 )
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from raytx.orchestrator.values.value_types import Secret
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from raytx.orchestrator.client.handle import Outcome
-    from raytx.orchestrator.runtime.app import App
 
 OPEN: Final = "OPEN"
 COMMITTED: Final = "COMMITTED"
@@ -161,11 +158,11 @@ def encode(document: msgspec.Struct) -> bytes:
     return _ENCODER.encode(document)
 
 
-def _plain(value: Any) -> Any:
+def _as_text(value: Any) -> Any:
     return REDACTED if isinstance(value, Secret) else str(value)
 
 
-_ENCODER = msgspec.json.Encoder(enc_hook=_plain)
+_ENCODER = msgspec.json.Encoder(enc_hook=_as_text)
 
 
 class RequestError(DefiniteError):
@@ -210,25 +207,11 @@ def answer_to(error: RaytxError) -> Response:
 
 
 def problem(
-    status: int,
-    code: str,
-    detail: str,
-    *,
-    field: str = "",
-    remedy: str = "",
-    retry_after_ms: int = 0,
-    headers: Mapping[str, str] | None = None,
+    status: int, code: str, detail: str, *, headers: Mapping[str, str] | None = None, **more: Any
 ) -> Response:
-    """An answer with a problem document."""
-    document = Problem(
-        title=HTTPStatus(status).phrase,
-        status=int(status),
-        code=str(code),
-        detail=detail,
-        field=field,
-        remedy=remedy,
-        retry_after_ms=retry_after_ms,
-    )
+    """A response with a problem document; `more` are its optional members."""
+    title = HTTPStatus(status).phrase
+    document = Problem(title=title, status=int(status), code=str(code), detail=detail, **more)
     return Response(encode(document), status, headers, "application/problem+json")
 
 

@@ -4,34 +4,28 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from pydantic import BaseModel
 from pydantic.errors import PydanticUserError
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 from pydantic_core import SchemaError, SchemaValidator
-from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse
+from pydantic_core.core_schema import StringSchema, WithDefaultSchema
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 
 from raytx.orchestrator.console.security import HEADERS
 from raytx.orchestrator.core.ids import KEY_BYTES_MAX
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.serve.documents import KEY_HEADER, Event, Problem, Transaction
 from raytx.orchestrator.serve.requests import WAIT_S, WAIT_S_MAX
 from raytx.orchestrator.user_code import fresh_context
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from pydantic import BaseModel
-    from pydantic_core.core_schema import StringSchema, WithDefaultSchema
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from raytx.orchestrator.core.saga import Saga
 
 Json = dict[str, Any]
 VERSION: Final = "1"
@@ -103,23 +97,14 @@ def openapi_document(sagas: Mapping[str, Saga]) -> Json:
         f"/v1/sagas/{name}/transactions": {"post": _submit(saga, inputs[saga.input])}
         for name, saga in sagas.items()
     }
-    for path, parameters, what in (
+    for path, parameters, how in (
         ("/v1/transactions/{transaction}", by_id, "by id"),
         ("/v1/transactions", by_key, "by key"),
     ):
-        paths[path] = {"get": _operation(f"Look up a transaction {what}", parameters, 0)}
-    for path, parameters, what in (
-        ("/v1/transactions/{transaction}/cancel", by_id, "by id"),
-        ("/v1/transactions/cancel", by_key, "by key"),
-    ):
-        paths[path] = {
-            "post": _operation(
-                f"Cancel a transaction {what}",
-                parameters,
-                WAIT_S,
-                "The first decision wins: the answer says which it was.",
-            )
-        }
+        note = "The first decision wins; the response says which it was."
+        cancel = _operation(f"Cancel a transaction {how}", parameters, WAIT_S, note)
+        paths[path] = {"get": _operation(f"Look up a transaction {how}", parameters, 0)}
+        paths[f"{path}/cancel"] = {"post": cancel}
     return {
         "openapi": "3.1.0",
         "info": {"title": "raytx", "version": VERSION, "description": _INTRODUCTION},

@@ -8,17 +8,16 @@ import io
 import re
 import zlib
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
+
+from starlette.requests import Request
 
 from raytx.orchestrator.core.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 from raytx.orchestrator.values.json_documents import compression_of, read_document
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
 
 # JSON takes more room than the encoded input
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX
@@ -63,18 +62,18 @@ def key_in_url(request: Request) -> str:
     pairs = [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
     given = [value for name, _, value in pairs if name == b"key"]
     if len(given) != 1:
-        raise _wrong_key("name the transaction with this parameter, once: ?key=...")
+        raise _invalid_key("name the transaction with this parameter, once: ?key=...")
     # The rest of a key that has an unencoded & looks like another parameter
     is_cancel = request.method == "POST"
     if any(not equals or (is_cancel and name not in _PARAMETERS) for name, equals, _ in pairs):
-        raise _wrong_key("the URL has an unknown parameter: write an & in a key as %26")
+        raise _invalid_key("the URL has an unknown parameter: write an & in a key as %26")
     if b"+" in given[0]:
-        raise _wrong_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
+        raise _invalid_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
     if _BARE_PERCENT.search(given[0]):
-        raise _wrong_key("it is not percent-encoded: write a % as %25")
+        raise _invalid_key("it is not percent-encoded: write a % as %25")
     value = unquote_to_bytes(given[0])
     if value != value.strip(b" "):
-        raise _wrong_key("a header loses spaces at its ends: put the key in double quotes (%22)")
+        raise _invalid_key("a header loses spaces at its ends: put the key in double quotes (%22)")
     return _key(value, "key")
 
 
@@ -154,7 +153,7 @@ def _key(value: bytes, field: str) -> str:
     return key
 
 
-def _wrong_key(problem: str) -> RequestError:
+def _invalid_key(problem: str) -> RequestError:
     return RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, f"key: {problem}", "key")
 
 

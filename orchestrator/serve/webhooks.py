@@ -16,13 +16,16 @@ import math
 import os
 import time
 from collections import Counter, defaultdict
+from collections.abc import Mapping
 from contextlib import closing, suppress
 from http import HTTPStatus
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 import msgspec
 
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.handle import Outcome
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
@@ -32,21 +35,14 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.serve.documents import Event, as_document, encode
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.reader import LogReader, Position
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader, Position, StoredRecord
 from raytx.orchestrator.user_code import describe_failure
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Outcome
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.transaction_log.queries import TransactionSummary
-    from raytx.orchestrator.transaction_log.reader import StoredRecord
 
 STATE_SCHEMA: Final = 1
 # For all sagas that have no URL of their own

@@ -139,9 +139,7 @@ def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     It follows the model's aliases, and is as strict as the model is with JSON. For most models it
     is pydantic's own `model_validate`.
     """
-    return (
-        partial(_read, model, model.model_validate) if _is_special(model) else _plain_reader(model)
-    )
+    return _reader(model, _read)
 
 
 @cache
@@ -159,15 +157,13 @@ def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 @cache
 def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     """A function that reads data of `encode_plain` as this model, by field names and aliases."""
-    return (
-        partial(_read_encoded, model, model.model_validate)
-        if _is_special(model)
-        else _plain_reader(model)
-    )
+    return _reader(model, _read_encoded)
 
 
-def _plain_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """`model_validate`, called without its Python frame if the class does not override it."""
+def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:
+    """Use `read` only if needed; `model_validate` is faster, most of all without its own frame."""
+    if _is_special(model):
+        return partial(read, model, model.model_validate)
     if _overrides_validate(model) or not model.__pydantic_complete__:
         return model.model_validate
     return cast("Callable[[Any], BaseModel]", model.__pydantic_validator__.validate_python)
@@ -383,14 +379,10 @@ def _errors(error: ValidationError) -> Iterator[Any]:
 def _fields(value: Any) -> Any:
     """Convert a value that msgpack has no type for: a model becomes the map of its fields."""
     write = _WRITERS.get(type(value))
-    return write(value) if write is not None else _first_of_its_kind(value)
-
-
-def _first_of_its_kind(value: Any) -> Any:
-    """The same for the first instance of a class."""
-    if not isinstance(value, BaseModel):
-        return _leaf(value)
-    write = _WRITERS[type(value)] = _writer(type(value))
+    if write is None:
+        if not isinstance(value, BaseModel):
+            return _leaf(value)
+        write = _WRITERS[type(value)] = _writer(type(value))
     return write(value)
 
 
@@ -575,13 +567,10 @@ def _read(
         items = error.errors(include_url=False)
         kinds = {_kind(item, model) for item in items}
         if not kinds <= {_FLATTENED, _COMPUTED}:
-            raise _narrowed(
-                error, [item for item in items if _kind(item, model) not in (_FLATTENED, _COMPUTED)]
-            ) from None
-    strict, extra = (
-        (False if _FLATTENED in kinds else None),
-        ("ignore" if _COMPUTED in kinds else None),
-    )
+            real = [item for item in items if _kind(item, model) not in (_FLATTENED, _COMPUTED)]
+            raise _narrowed(error, real) from None
+    strict = False if _FLATTENED in kinds else None
+    extra = "ignore" if _COMPUTED in kinds else None
     return cast(BaseModel, validate(data, strict=strict, extra=extra, **names))
 
 

@@ -12,10 +12,12 @@ import io
 import json
 import math
 from collections import Counter
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from itertools import islice
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
+from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, ValidationError, to_jsonable_python
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -23,11 +25,6 @@ from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.codec import fail_fast_reader, field_name, input_reader, parts_of
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from pydantic import BaseModel
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
 _CHUNK_BYTES = 256 * 1024
@@ -73,7 +70,7 @@ def read_documents(stream: IO[bytes]) -> Iterator[Document]:
         if first == "[":
             yield from _items(text)
         elif first == ",":
-            raise _wrong(
+            raise _invalid_json(
                 text.line, "there is a comma between two documents: put all of them between [ and ]"
             )
         else:
@@ -88,10 +85,10 @@ def read_document(data: bytes) -> Any:
     """
     text = _Text(io.BytesIO(data))
     if not text.next():
-        raise _wrong(text.line, "there is no JSON")
+        raise _invalid_json(text.line, "there is no JSON")
     value = text.value()
     if more := text.next():
-        raise _wrong(text.line, f"there is more after the document: {more!r}")
+        raise _invalid_json(text.line, f"there is more after the document: {more!r}")
     return value
 
 
@@ -264,9 +261,8 @@ def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name
             for key, other in zip(form, names, strict=True)
         }
     elif isinstance(form, list):
-        is_parallel = isinstance(source, list | tuple | set | frozenset) and len(source) == len(
-            form
-        )
+        is_collection = isinstance(source, list | tuple | set | frozenset)
+        is_parallel = is_collection and len(source) == len(form)
         pairs = zip(form, source if is_parallel else [None] * len(form), strict=True)
         form = [_merged(item, other, finish) for item, other in pairs]
         if isinstance(source, set | frozenset):
@@ -297,15 +293,17 @@ def _items(text: _Text) -> Iterator[Document]:
     text.skip()
     while (first := text.next()) != "]":
         if not first:
-            raise _wrong(first_line, "the list that begins here has no end: the file is cut off")
+            raise _invalid_json(
+                first_line, "the list that begins here has no end: the file is cut off"
+            )
         yield Document(text.line, text.value())
         following = text.next()
         if following == ",":
             text.skip()
             if text.next() == "]":
-                raise _wrong(text.line, "not JSON: remove the comma before the ]")
+                raise _invalid_json(text.line, "not JSON: remove the comma before the ]")
         elif following not in ("]", ""):
-            raise _wrong(text.line, f"not JSON: a comma is missing before {following!r}")
+            raise _invalid_json(text.line, f"not JSON: a comma is missing before {following!r}")
     text.skip()
 
 
@@ -316,7 +314,7 @@ class _Text:
         self._stream, self._ended = stream, False
         head = stream.read(_CHUNK_BYTES)
         if compression := compression_of(head):
-            raise _wrong(1, f"not JSON: it is compressed with {compression}: unpack it")
+            raise _invalid_json(1, f"not JSON: it is compressed with {compression}: unpack it")
         self._encoding = json.detect_encoding(head)
         # A carriage return ends a line, as in an editor. A JSON string contains none.
         self._decoder = io.IncrementalNewlineDecoder(
@@ -358,10 +356,10 @@ class _Text:
                     continue
                 raise self._not_json(error) from None
             except RecursionError:
-                raise _wrong(self.line, "it is nested too deeply") from None
+                raise _invalid_json(self.line, "it is nested too deeply") from None
             except ValueError as error:
                 # Python refuses numbers of thousands of digits.
-                raise _wrong(self.line, f"not JSON: {error}") from None
+                raise _invalid_json(self.line, f"not JSON: {error}") from None
             if (
                 not self._ended
                 and end == len(self._text)
@@ -371,7 +369,7 @@ class _Text:
                 continue
             if self._invalid:
                 invalid, problem = self._invalid
-                raise _wrong(self.line, f"{_path_to(invalid, value)}{problem}")
+                raise _invalid_json(self.line, f"{_path_to(invalid, value)}{problem}")
             self._advance(end)
             return value
 
@@ -383,7 +381,7 @@ class _Text:
         """Drop consumed characters and read as many as remain; return False at the end."""
         self._text, self._at = self._text[self._at :], 0
         if len(self._text) > DOCUMENT_CHARS_MAX:
-            raise _wrong(
+            raise _invalid_json(
                 self.line, f"a document has more than {DOCUMENT_CHARS_MAX} characters: split it"
             )
         before = len(self._text)
@@ -398,7 +396,7 @@ class _Text:
         except UnicodeDecodeError as error:
             good = error.object[: error.start].decode(self._encoding, "ignore")
             line = self.line + self._text.count("\n", self._at) + good.count("\n")
-            raise _wrong(
+            raise _invalid_json(
                 line,
                 f"byte 0x{error.object[error.start]:02x} is not valid "
                 f"{self._encoding.removesuffix('-sig').upper()}: save the file as UTF-8",
@@ -414,15 +412,17 @@ class _Text:
         line = self.line + self._text.count("\n", self._at, error.pos)
         if error.pos == self._at:
             found = self._text[self._at :].partition("\n")[0][:_SHOWN_CHARS]
-            return _wrong(
+            return _invalid_json(
                 line, f"not JSON: expected an object {{...}} or a list [...], found {found!r}"
             )
         if error.pos >= len(self._text):
-            return _wrong(
+            return _invalid_json(
                 self.line, "not JSON: the value that begins here has no end: the file is cut off"
             )
         column = error.pos - self._text.rfind("\n", 0, error.pos)
-        return _wrong(line, f"not JSON: column {column}: {_REMEDIES.get(error.msg, error.msg)}")
+        return _invalid_json(
+            line, f"not JSON: column {column}: {_REMEDIES.get(error.msg, error.msg)}"
+        )
 
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found = dict(pairs)
@@ -475,5 +475,5 @@ def _path_to(part: Any, value: Any) -> str:
     return f"{name}: " if name else ""
 
 
-def _wrong(line: int, problem: str) -> DefiniteError:
+def _invalid_json(line: int, problem: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, f"line {line}: {problem}")

@@ -56,33 +56,20 @@ NATIVE_ONLY: Final = (
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 
 
-def encode_secret(value: Any) -> msgspec.msgpack.Ext:
+def encode_secret(value: Any) -> Ext:
     """Make the msgpack extension of a secret; a hook for encoders.
 
     Raises:
         TypeError: the value is not a secret, and msgpack has no type for it.
     """
     if isinstance(value, SecretStr):
-        return msgspec.msgpack.Ext(_TEXT, value.get_secret_value().encode())
+        return Ext(_TEXT, value.get_secret_value().encode())
     if isinstance(value, SecretBytes):
-        return msgspec.msgpack.Ext(_BYTES, value.get_secret_value())
+        return Ext(_BYTES, value.get_secret_value())
     raise TypeError(
         f"a {type(value).__name__} is not plain data: use numbers, text, lists, maps or pydantic "
         "models"
     )
-
-
-def decode_secret(code: int, data: memoryview) -> SecretStr | SecretBytes:
-    """Read the secret in a msgpack extension; a hook for decoders.
-
-    Raises:
-        ValueError: it is another extension.
-    """
-    if code == _TEXT:
-        return SecretStr(bytes(data).decode())
-    if code == _BYTES:
-        return SecretBytes(bytes(data))
-    raise ValueError(f"msgpack extension {code} is not known")
 
 
 def is_native(value: Any) -> bool:
@@ -132,7 +119,9 @@ def read_extension(code: int, data: memoryview) -> Any:
         ValueError: the extension is unknown.
     """
     read = _READERS.get(code)
-    return decode_secret(code, data) if read is None else read(bytes(data))
+    if read is None:
+        raise ValueError(f"msgpack extension {code} is not known")
+    return read(bytes(data))
 
 
 def _write_instance(value: Any) -> Any:
@@ -266,6 +255,8 @@ _WRITERS: Final[Mapping[type, Callable[[Any], Any]]] = {
     frozenset: _items(_FROZENSET),
 }
 _READERS: Final[Mapping[int, Callable[[bytes], Any]]] = {
+    _TEXT: lambda data: SecretStr(data.decode()),
+    _BYTES: SecretBytes,
     DATETIME: lambda data: datetime.fromisoformat(data.decode()),
     _DATE: lambda data: date.fromisoformat(data.decode()),
     _TIME: lambda data: time.fromisoformat(data.decode()),

@@ -28,9 +28,12 @@ def data(tmp_path_factory):
 def run(data, monkeypatch):
     """Runs the command, and stores the arguments of the server instead of starting it."""
 
-    def keep(directory, app, access, listener, certificate, private_key):  # noqa: PLR0917
+    def keep(directory, app, access, server):
         SERVED.update(
-            app=app, access=access, address=listener.getsockname(), certificate=certificate
+            app=app,
+            access=access,
+            address=server.listener.getsockname(),
+            certificate=server.certificate,
         )
 
     SERVED.clear()

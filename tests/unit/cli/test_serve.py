@@ -43,7 +43,7 @@ def run(data, monkeypatch):  # noqa: F811
         monkeypatch.setattr(client_module, "connect", connect)
         monkeypatch.setattr(app_module, "create_app", create_app)
         monkeypatch.setattr(
-            web, "run_server", lambda _, listener, *__, **___: served.update(at=listener)
+            web, "run_server", lambda _, server, **__: served.update(at=server.listener)
         )
         monkeypatch.setattr(web, "gc", SimpleNamespace(collect=int, freeze=int))
         result = CliRunner(env={"RAYTX_TOKEN": None, "RAYTX_WEBHOOK_SECRET": None}).invoke(

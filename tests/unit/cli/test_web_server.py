@@ -14,7 +14,7 @@ from raytx.orchestrator.cli.web import connection_limits
 
 SERVER = """
 import resource
-from raytx.orchestrator.cli.web import listen, run_server
+from raytx.orchestrator.cli.web import WebServer, listen, run_server
 
 async def app(scope, receive, send):
     await send({"type": "http.response.start", "status": 204})
@@ -23,7 +23,7 @@ async def app(scope, receive, send):
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 100))
 listener = listen("127.0.0.1", 0)
 print(listener.getsockname()[1], flush=True)
-run_server(app, listener, None, None, connections_max=10_000, shutdown_s_max=1)
+run_server(app, WebServer("127.0.0.1", listener), connections_max=10_000, shutdown_s_max=1)
 """
 
 

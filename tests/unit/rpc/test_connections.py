@@ -277,7 +277,7 @@ async def test_both_sides_notice_that_a_host_is_gone(monkeypatch):
     actor = Actor()
     plane = SocketTransport(Introduction(actor, here=False))
     assert await plane("log", "echo").call(b"x") == b"x"
-    (session,) = actor.endpoint._sessions
+    (session,) = actor.endpoint.sessions
     sock = session._transport.get_extra_info("socket")
     assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
     assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_SILENCE_MS_MAX
