@@ -59,11 +59,6 @@ def _read_request(known: "Query", request: dict[str, Any]) -> Any:
 
 
 def _parse(text: str) -> Any:
-    """Read the request.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT: it is not a JSON object.
-    """
     try:
         found = read_document(text.encode(errors="surrogateescape"))
     except DefiniteError as error:

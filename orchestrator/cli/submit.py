@@ -124,13 +124,7 @@ def submit(
 def submit_all(
     client: Client, submissions: Iterable[Submission], timeout_s: float | None
 ) -> Iterator[dict[str, Any]]:
-    """Submit transactions, a limited number at a time, and yield their outcomes in order.
-
-    Args:
-        client: of the deployment.
-        submissions: any number of them.
-        timeout_s: how long to wait for each outcome; None = as long as it takes.
-    """
+    """Submit transactions, a limited number at a time, and yield their outcomes in order."""
     in_flight: deque[tuple[Submission, Handle | RaytxError]] = deque()
     for one in submissions:
         if len(in_flight) == IN_FLIGHT_MAX:
@@ -520,11 +514,9 @@ class Outcomes:
 
     @property
     def exit_code(self) -> int:
-        """The highest exit code of all outcomes."""
         return max(code for name, code in _EXIT_CODES.items() if self.counts[name])
 
     def add(self, outcome: dict[str, Any]) -> None:
-        """Add one outcome."""
         if self._kept is not None:
             self._kept.write(f"{', ' if any(self.counts.values()) else ''}{json.dumps(outcome)}")
         status = outcome["status"].lower()

@@ -344,11 +344,6 @@ def check_packages(command: str, names: Iterable[str]) -> None:
 
 
 def check_certificate(certificate: Path | None, private_key: Path | None) -> None:
-    """Check that a server can use a certificate; None = it serves without TLS.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
     if certificate is None:
         if private_key is not None:
             raise DefiniteError(ErrorCode.CONFIG, "--private-key: give its --certificate too")
@@ -362,11 +357,6 @@ def check_certificate(certificate: Path | None, private_key: Path | None) -> Non
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Listen on an address; port 0 = any free one.
-
-    Raises:
-        DefiniteError: E_CONFIG: that is not possible.
-    """
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family)

@@ -51,8 +51,6 @@ QUERY_S_MAX = 24 * 60 * 60
 
 
 class _Used(NamedTuple):
-    """A saga that was submitted, and its check where its input differs from these shapes."""
-
     saga: Saga
     shapes: dict[str, Shape]
     check: FieldCheck | None
@@ -366,7 +364,6 @@ def connect(
 
 
 def _close_all() -> None:
-    """At the end of the program: close all clients, and so wait for an embedded deployment."""
     for client in list(_CLIENTS):
         client.close()
 
@@ -432,11 +429,7 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
 
 
 def as_python(value: Any) -> Any:
-    """Convert values of numpy and pandas to Python's own, without importing either library.
-
-    Returns:
-        The same data; the very same object if it has no such value, or is nested too deeply.
-    """
+    """Convert values of numpy and pandas to Python's own, without importing either library."""
     try:
         return _converted(value, {})
     except RecursionError:

@@ -76,11 +76,7 @@ _RETRY, _REJECTED = OutcomeStatus.RETRY, OutcomeStatus.REJECTED
 
 
 def open_connection(deployment: Deployment) -> Connection:
-    """Connect to a deployment's shards, and follow the deployment when it restarts.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE: it has ended.
-    """
+    """Connect to a deployment's shards, and follow the deployment when it restarts."""
 
     def began(record: DeploymentRecord) -> None:
         deployment.update(record)
@@ -189,7 +185,6 @@ class Connection:
 
     @property
     def waiting(self) -> int:
-        """How many requests have no answer."""
         return len(self._handles)
 
     def refusal(self, key: str, saga: str) -> RefusedForNowError | None:
@@ -227,17 +222,7 @@ class Connection:
         *,
         wait_ms: int = 0,
     ) -> Handle:
-        """Queue the request that `make(number)` returns; its handle settles when a shard answers.
-
-        Args:
-            key: idempotency key, "" without one.
-            make: makes the request with its number.
-            cancel: see `Handle`.
-            wait_ms: how long a submit may wait while its shard is full.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: the client is closed.
-        """
+        """Queue the request that `make(number)` returns; its handle settles when a shard answers."""
         number = next(self._numbers)
         handle = Handle(key, number, cancel)
         request = make(number)
@@ -267,7 +252,6 @@ class Connection:
             self._loop.call_soon_threadsafe(self._forget, number)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the event loop; returns its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def close(self) -> bool:
@@ -485,7 +469,6 @@ class Connection:
         return True
 
     def _note_refusal(self, shard: int, saga: str, message: OutcomeMessage) -> None:
-        """Remember until when a shard is full, or lacks a service."""
         until_s = self._now_s() + message.retry_after_ms / 1000
         if message.code == ErrorCode.OVERLOADED:
             self._full_until_s[shard, saga] = until_s
@@ -505,12 +488,7 @@ class Connection:
 
 
 class AdmissionQueue:
-    """Queues submits for each shard and saga, oldest first, on the client's event loop.
-
-    Args:
-        full_until_s: until when a shard has no room for a saga, as it has reported; without an
-            entry it has room.
-    """
+    """Queues submits for each shard and saga, oldest first, on the client's event loop."""
 
     def __init__(self, full_until_s: Mapping[Slot, float]) -> None:
         self._full_until_s = full_until_s
@@ -528,7 +506,6 @@ class AdmissionQueue:
         return number in self._requests
 
     def add(self, slot: Slot, request: SubmitRequest, end_s: float) -> None:
-        """Queue a request until there is room, or until `end_s`."""
         if len(self._deadlines) > 2 * len(self._requests) + _STALE_ENDS_MAX:
             self._deadlines = sorted(
                 (end, number) for number, (_, _, end) in self._requests.items()
@@ -548,7 +525,6 @@ class AdmissionQueue:
         return True
 
     def forget(self, number: int) -> None:
-        """Drop a request that nobody waits for any more."""
         self._requests.pop(number, None)
         self._queued.discard(number)
 
@@ -582,8 +558,6 @@ class AdmissionQueue:
 
 
 class _ShardChannel(Channel[Request, OutcomeMessage]):
-    """A connection's requests to one shard, and their outcomes."""
-
     gather_s_max = GATHER_S_MAX
     key = _NUMBER
 
@@ -659,7 +633,6 @@ class InheritedConnection:
         return getattr(self._own, name)
 
     def close(self) -> bool:
-        """Open no connection any more; the parent's stays open."""
         with self._lock:
             self._closed = True
         return self._own.close() if self._own is not None else False

@@ -257,7 +257,6 @@ _KINDS = {
 
 
 def from_message(message: OutcomeMessage, key: str) -> tuple[Outcome | None, RaytxError | None]:
-    """Convert a shard's answer into an outcome, or into the error to raise."""
     if message.status is OutcomeStatus.REJECTED:
         if message.code == ErrorCode.OVERLOADED:
             return None, OverloadedError(message.message, message.retry_after_ms)

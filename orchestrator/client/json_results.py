@@ -62,7 +62,6 @@ def json_value(models: Iterable[type[BaseModel]], plain: Any, *, redacted: bool 
 
 
 def query_of(app: App, service: str, name: str) -> Query | None:
-    """Return a query with its models; None if the app has no such query."""
     found = app.by_service.get(service)
     return found.bound_queries.get(name) if isinstance(found, Service) else None
 

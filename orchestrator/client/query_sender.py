@@ -106,7 +106,6 @@ class QuerySender:
             one.handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        """In a forked process: fail the handles, whose answers go to the parent."""
         for one in list(self._waiting.values()):
             one.handle.leave_to_parent(error)
 
@@ -167,8 +166,6 @@ class QuerySender:
 
 
 class _QueryChannel(Channel[QueryRequest, QueryReply]):
-    """A sender's queries to one service, and their replies."""
-
     key = _NUMBER
 
     def __init__(self, sender: QuerySender, service: str) -> None:

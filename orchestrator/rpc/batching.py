@@ -135,7 +135,6 @@ class BatchingClient(Generic[Op, Result]):
 
     @property
     def operations(self) -> list[Op]:
-        """The outstanding operations, in the order in which they were first sent."""
         return list(self._outstanding.values())
 
     def send(self, operations: Iterable[Op]) -> None:
@@ -155,7 +154,6 @@ class BatchingClient(Generic[Op, Result]):
             self.send(operations)
 
     def forget(self, key: Hashable) -> None:
-        """Drop an operation that nobody waits for any more."""
         self._outstanding.pop(key, None)
         self._unsent.pop(key, None)
 
@@ -329,8 +327,6 @@ class BatchingClient(Generic[Op, Result]):
 
 
 class _Peer(Generic[Result]):
-    """What the server keeps for one client."""
-
     __slots__ = ("fresh", "ready", "seen_s", "sent", "session_id", "waiting")
 
     def __init__(self, session_id: str) -> None:
@@ -377,7 +373,6 @@ class BatchingServer(Generic[Result]):
             self._peers[peer_name].seen_s = now_s
 
     def session_id(self, peer_name: str) -> str:
-        """Return the id of a client's session, "" if there is none."""
         peer = self._peers.get(peer_name)
         return "" if peer is None else peer.session_id
 

@@ -65,12 +65,6 @@ class SocketTransport:
         self._connections: dict[str, _ActorConnection] = {}
 
     def __call__(self, actor: str, method: str) -> SocketPort:
-        """Make the port of an actor's method.
-
-        Args:
-            actor: the actor's name.
-            method: the method's name.
-        """
         connection = self._connections.get(actor)
         if connection is None:
             connection = self._connections[actor] = _ActorConnection(
@@ -79,7 +73,6 @@ class SocketTransport:
         return SocketPort(connection, method, self._fallback(actor, method))
 
     def close(self) -> None:
-        """End all connections; the outcome of calls under way stays unknown."""
         for connection in self._connections.values():
             connection.end()
 
@@ -107,11 +100,6 @@ class SocketPort:
         return f"SocketPort({self._connection.actor}.{self._name})"
 
     async def call(self, payload: Payload) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
         small = not isinstance(payload, bytes) or len(payload) <= FRAME_BYTES_MAX - ENVELOPE_BYTES
         session = (
             await self._connection.session()
@@ -137,13 +125,7 @@ class _TooLongError(IndefiniteError):
 
 
 class _ActorConnection:
-    """The connection to one actor, which is opened again when it is needed.
-
-    Args:
-        actor: its name.
-        endpoint: the actor's method that returns its address, through Ray.
-        refused: see `SocketTransport`.
-    """
+    """The connection to one actor, which is opened again when it is needed."""
 
     def __init__(self, actor: str, endpoint: FallbackPort, refused: Counter[str]) -> None:
         self.actor, self._endpoint, self._refused = actor, endpoint, refused
@@ -167,7 +149,6 @@ class _ActorConnection:
         return await asyncio.shield(self._connecting)
 
     def end(self) -> None:
-        """Close the connection, if there is one."""
         if self._connecting is not None:
             self._connecting.cancel()
         self.end_session()
@@ -240,7 +221,6 @@ class Session(asyncio.Protocol):
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Settle the calls that were answered."""
         try:
             for body in self._buffer.feed(data):
                 self._settle(decode(RESPONSES, body))
@@ -265,11 +245,6 @@ class Session(asyncio.Protocol):
         self._ended()
 
     async def call(self, method: str, payload: Payload) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
         if not self.open:
             raise _unreachable(self._actor, "the connection broke")
         number = next(self._numbers)
@@ -286,7 +261,6 @@ class Session(asyncio.Protocol):
         self._transport.write(frame(message))
 
     def end(self) -> None:
-        """Close the connection, with all calls that wait for an answer."""
         self.open = False
         self._transport.abort()
 

@@ -55,8 +55,6 @@ class Handshake(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """One call of a method."""
-
     number: int
     method: str
     payload: Payload
@@ -138,7 +136,6 @@ def detect_lost_host(transport: asyncio.Transport) -> None:
 
 
 def frame(message: Handshake | Request | Response) -> bytes:
-    """Encode a message as a frame."""
     body = encode(message)
     return len(body).to_bytes(_LENGTH_BYTES) + body
 

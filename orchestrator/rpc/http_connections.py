@@ -230,13 +230,6 @@ class Signer:
             )
 
     def headers(self, identity: str, at_s: int, body: bytes) -> dict[str, str]:
-        """The headers that a signed message has.
-
-        Args:
-            identity: of the message, the same for all attempts to send it.
-            at_s: when this attempt is made, Unix s.
-            body: what is sent.
-        """
         signed = b".".join((identity.encode(), str(at_s).encode(), body))
         signature = base64.b64encode(hmac.digest(self._key, signed, hashlib.sha256)).decode()
         return {
@@ -318,7 +311,6 @@ class _Pool:
             self._idle.append((monotonic(), transport))
 
     async def aclose(self) -> None:
-        """Close all connections."""
         while self._all:
             await self._all.pop().aclose()
 

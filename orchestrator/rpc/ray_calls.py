@@ -45,11 +45,6 @@ class RayPort:
         return f"RayPort({self._actor}.{self._method})"
 
     async def call(self, payload: Any) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
         try:
             if self._bound is None:
                 self._bound = await self._resolve()
@@ -76,17 +71,12 @@ class RayPort:
 
 
 class RayTransport:
-    """Makes ports that use Ray only.
-
-    Args:
-        namespace: the deployment's.
-    """
+    """Makes ports that use Ray only."""
 
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
 
     def __call__(self, actor: str, method: str) -> RayPort:
-        """Make the port of an actor's method."""
         return RayPort(self._namespace, actor, method)
 
     def close(self) -> None:
@@ -96,12 +86,5 @@ class RayTransport:
 def port_maker(
     namespace: str, transport: Transport, refused: Counter[str] | None = None
 ) -> MakePort:
-    """Choose how an event loop reaches the actors.
-
-    Args:
-        namespace: the deployment's.
-        transport: what calls go over.
-        refused: see `SocketTransport`.
-    """
     through_ray = RayTransport(namespace)
     return SocketTransport(through_ray, refused) if transport is Transport.DIRECT else through_ray

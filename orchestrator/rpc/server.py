@@ -152,8 +152,6 @@ class Endpoint:
 
 
 class _Session(asyncio.Protocol):
-    """One connection to an endpoint."""
-
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._buffer = FrameBuffer(HANDSHAKE_BYTES_MAX)
@@ -163,7 +161,6 @@ class _Session(asyncio.Protocol):
         self._handshake_timer: asyncio.TimerHandle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for a `Handshake`, but not for long."""
         # uvloop's transports do not inherit from asyncio's
         self._transport = cast("asyncio.Transport", transport)
         detect_lost_host(self._transport)
@@ -180,7 +177,6 @@ class _Session(asyncio.Protocol):
             self._refuse("stranger")
 
     def data_received(self, data: bytes) -> None:
-        """Handle the frames that are complete."""
         try:
             for body in self._buffer.feed(data):
                 if self._authenticated:
@@ -198,7 +194,6 @@ class _Session(asyncio.Protocol):
             call.cancel()
 
     def end(self) -> None:
-        """Close the connection."""
         self._transport.abort()
 
     def _authenticate(self, body: bytes) -> None:

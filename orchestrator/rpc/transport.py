@@ -44,12 +44,10 @@ _PAUSES = msgspec.msgpack.Decoder(Pauses)
 
 
 def shard_actor(index: int) -> str:
-    """Return the name of a shard's actor in its deployment's namespace."""
     return f"shard-{index}"
 
 
 def service_actor(name: str) -> str:
-    """Return the name of a service's actor in its deployment's namespace."""
     return f"service-{name}"
 
 
@@ -67,13 +65,7 @@ class ActorPort(Protocol):
 class MakePort(Protocol):
     """Makes the ports of one event loop, as Ray-, Gateway- and SocketTransport do."""
 
-    def __call__(self, actor: str, method: str) -> ActorPort:
-        """Make the port of an actor's method.
-
-        Args:
-            actor: the actor's name.
-            method: the method's name.
-        """
+    def __call__(self, actor: str, method: str) -> ActorPort: ...
 
     def close(self) -> None:
         """End all connections; the outcome of calls under way stays unknown."""
@@ -99,43 +91,22 @@ class RemoteLog:
         return _APPEND.decode(await self._append.call(encode(request)))
 
     async def take(self, request: TakeRequest) -> TakeReply:
-        """Take partitions.
-
-        Raises:
-            IndefiniteError: they may or may not be taken; take them again.
-        """
         return _TAKE.decode(await self._take.call(encode(request)))
 
     async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
-        """Return the transactions with these keys or ids, as far as the log has them.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return the transactions with these keys or ids, as far as the log has them."""
         return _STORED.decode(await self._load.call(encode(LoadRequest(keys, transactions))))
 
     async def pauses(self, payload: bytes = b"") -> Pauses:
-        """Return what operators have paused.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return what operators have paused."""
         return _PAUSES.decode(await self._pauses.call(payload))
 
     async def waiting_for(self) -> str:
-        """Return why the log waits for its database; "" if it does not.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return why the log waits for its database; "" if it does not."""
         return (await self._waiting_for.call(b"")).decode()
 
     async def owner(self, partition: int) -> dict[str, Any]:
-        """Return who owns a partition: {shard, epoch, incarnation}.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return who owns a partition: {shard, epoch, incarnation}."""
         found: dict[str, Any] = msgspec.msgpack.decode(await self._owner.call(partition))
         return found
 
@@ -187,11 +158,7 @@ class RemoteOwners:
         return [command for commands in answers.values() for command in commands]
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
-        """Report to the log which database a service runs on; returns a reason for refusal, or "".
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Report to the log which database a service runs on; returns a reason for refusal, or ""."""
         payload = msgspec.msgpack.encode({"name": name, "uuid": uuid, "sequence": sequence})
         return (await self._register.call(payload)).decode()
 

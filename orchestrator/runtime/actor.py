@@ -35,17 +35,12 @@ T = TypeVar("T")
 
 
 class Process:
-    """The process that an actor runs in; a simulation has one with a simulated clock and disk.
-
-    Attributes:
-        monotonic_s: returns the seconds of a clock that never goes back.
-    """
+    """The process that an actor runs in; a simulation has one with a simulated clock and disk."""
 
     def __init__(self) -> None:
         self.monotonic_s: Callable[[], float] = time.monotonic
 
     def wall_ms(self) -> int:
-        """Return the time of the wall clock, in Unix ms."""
         return time.time_ns() // 1_000_000
 
     def new_id(self) -> str:
@@ -77,7 +72,6 @@ class Process:
         return Watchdog(stuck_after_ms)
 
     def start_serving(self) -> None:
-        """Adapt the process to an actor that serves from now on."""
         collect_garbage_rarely()
 
     def end(self, error: BaseException) -> NoReturn:  # noqa: ARG002 - a simulation reports it
@@ -140,7 +134,6 @@ class Actor:
         )
 
     def _metrics(self) -> dict[str, Any]:
-        """Return the actor's metrics."""
         raise NotImplementedError
 
     def _start_serving(self) -> None:
@@ -193,7 +186,6 @@ class Actor:
             await confirm()
 
     def _failed(self, error: BaseException) -> None:
-        """Handle an error of a task or of the writer."""
         self._exit(error)
 
     def _exit(self, error: BaseException) -> None:

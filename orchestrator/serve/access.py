@@ -55,7 +55,6 @@ class HttpAccess:
         self._is_own = lru_cache(HOSTS_KEPT)(Access(names=names | {"localhost"}).is_host)
 
     def middleware(self) -> list[Middleware]:
-        """The CORS middleware, if any origin is allowed."""
         cors = Middleware(
             CORSMiddleware,
             allow_origins=self._origins,
@@ -66,11 +65,6 @@ class HttpAccess:
         return [cors] if self._origins else []
 
     def check(self, request: Request) -> None:
-        """Refuse a request that may not use the API.
-
-        Raises:
-            RequestError: E_UNAUTHORIZED.
-        """
         if self._token is None:
             self._check_origin(request)
             return

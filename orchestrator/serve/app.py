@@ -165,12 +165,6 @@ def ray_serve_app(
 
 
 class HttpApi:
-    """The endpoints.
-
-    Attributes:
-        app: the ASGI application.
-    """
-
     def __init__(
         self, client: Client, access: HttpAccess, webhooks: Webhooks | None, path_prefix: str
     ) -> None:
@@ -389,8 +383,6 @@ def _misfit(message: str, cause: ValidationError | None = None) -> RequestError:
 
 
 def _finder(saga: Saga, key: str, data: Any) -> Find:
-    """Make the function that finds the transaction of a submit in the log."""
-
     def find(log: LogReader) -> StoredTransaction | None:
         stored = log.by_key(key)
         if stored is None:

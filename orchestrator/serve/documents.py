@@ -181,7 +181,6 @@ class RequestError(DefiniteError):
 
 
 def answer_to(error: RaytxError) -> Response:
-    """The answer to a request that ended with an error."""
     field = _field_of(error)
     status = _status_of(error)
     retry_after_ms = 0

@@ -39,25 +39,18 @@ _INTRODUCTION: Final = (
 
 
 class ApiPages:
-    """`/openapi.json`, and `/docs`, which shows it without a script.
-
-    Args:
-        sagas: the newest version of every saga, by name.
-    """
+    """`/openapi.json`, and `/docs`, which shows it without a script."""
 
     def __init__(self, sagas: Mapping[str, Saga]) -> None:
         self._sagas = sagas
 
     async def start(self, _: Request) -> Response:
-        """Lead from the root to the page."""
         return RedirectResponse("docs", 307)
 
     async def document(self, request: Request) -> Response:
-        """The OpenAPI document."""
         return JSONResponse(self._document | _servers(request))
 
     async def page(self, request: Request) -> Response:
-        """The page."""
         templates = Environment(
             loader=PackageLoader("raytx.orchestrator.serve"),
             autoescape=True,

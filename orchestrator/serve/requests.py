@@ -93,22 +93,12 @@ def wait_of(request: Request, default_s: float) -> float:
 
 
 def deadline_of(request: Request) -> int | None:
-    """The parameter `deadline_ms`; None if there is none.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: it is not a number.
-    """
     given = request.query_params.get("deadline_ms")
     return None if given is None else _whole_number("deadline_ms", given)
 
 
 async def body_of(request: Request) -> bytes:
-    """The body of a request that declares it as JSON, decompressed if it is gzip.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: it has another type or encoding, or did not arrive in time;
-            E_TOO_LARGE.
-    """
+    """The body of a request that declares it as JSON, decompressed if it is gzip."""
     _check_type(request)
     is_gzip = _is_gzip(request)
     try:
@@ -124,11 +114,6 @@ async def body_of(request: Request) -> bytes:
 
 
 def json_of(body: bytes) -> Any:
-    """The JSON document in a body.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: it is not JSON in UTF-8.
-    """
     try:
         body.decode()
         return read_document(body)

@@ -249,7 +249,6 @@ class ModelCodec:
 
 @cache
 def codec_of(model: type[BaseModel]) -> ModelCodec:
-    """The `ModelCodec` of this model."""
     types = {str(node.get("type")) for node in _nodes(_schema(model))}
     alters = bool(why_unreadable(model)) or any(
         kind.startswith(("function", "union", "tagged-union")) for kind in types
@@ -259,13 +258,7 @@ def codec_of(model: type[BaseModel]) -> ModelCodec:
 
 
 def check_unchanged(value: BaseModel, back: BaseModel) -> None:
-    """Refuse a value that was read back as another one.
-
-    An instance of a subclass, for example, comes back without the subclass's fields.
-
-    Raises:
-        ValueError: the message names the field.
-    """
+    """Refuse a value that was read back as another one."""
     was, read = (
         one.model_dump(mode="python", by_alias=False, serialize_as_any=True, warnings=False)
         for one in (value, back)
@@ -614,7 +607,6 @@ def _is_special(model: type[BaseModel]) -> bool:
 
 @cache
 def _classes(model: type[BaseModel]) -> tuple[type[BaseModel], ...]:
-    """The model and the models that it contains."""
     found = {node["cls"]: None for node in _nodes(_schema(model)) if node.get("type") == "model"}
     return tuple({model: None, **found})
 
@@ -665,7 +657,6 @@ def _is_node(schema: Any) -> bool:
 
 
 def _aliases(alias: Any) -> set[str]:
-    """The names of a field besides its own."""
     choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
     return {choice for choice in choices if isinstance(choice, str)}
 

@@ -341,11 +341,9 @@ class _Text:
                 return ""
 
     def skip(self) -> None:
-        """Consume one character."""
         self._advance(self._at + 1)
 
     def value(self) -> Any:
-        """Consume and return one value."""
         while True:
             self._invalid = None
             try:
