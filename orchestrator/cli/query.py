@@ -1,4 +1,4 @@
-"""`raytx query`: ask a service for what is committed and held there."""
+"""`raytx query`: read a service's committed state and holds."""
 
 import json
 from typing import TYPE_CHECKING, Annotated, Any
@@ -28,7 +28,7 @@ def query(
     ] = 10.0,
     as_json: Json = False,
 ) -> None:
-    """Ask a service for what is committed and held there, and print its answer.
+    """Run a query at a service and print the answer.
 
     Example: raytx query payment balance '{"account": "13047"}'
     """

@@ -83,7 +83,7 @@ def submit(
     data: Data = DATA_DEFAULT,
     saga: Annotated[
         str | None,
-        typer.Option(help="Saga of inputs that name none; by default the app's first one."),
+        typer.Option(help="Saga for inputs that name none; defaults to the app's first saga."),
     ] = None,
     timeout: Annotated[
         float | None,
@@ -199,7 +199,7 @@ def _collect(
                 progress("submitting", done, count)
     except KeyboardInterrupt:
         why = "interrupted"
-    except Exception as error:  # noqa: BLE001 - submits have left, so no error is definite
+    except Exception as error:  # noqa: BLE001 - submits were sent, so no error is definite
         why = f"stopped by an error ({describe_failure(error)})"
     return count - done, why
 
@@ -207,11 +207,7 @@ def _collect(
 def _check(
     stream: IO[bytes], file: Path, client: Client, saga: str | None, progress: Progress
 ) -> int:
-    """Check the whole file, and return how many transactions it has.
-
-    Raises:
-        DefiniteError: naming file and line; nothing was submitted.
-    """
+    """Check the whole file and return its number of transactions; errors name file and line."""
     count = 0
     with _known_keys(client) as is_known:
         try:
@@ -248,7 +244,7 @@ def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
 
 @contextmanager
 def _open_twice(file: Path) -> Iterator[IO[bytes]]:
-    """Open a file so that it can be read twice: a pipe is copied first, a packed file unpacked."""
+    """Open a file so that it can be read twice; a pipe is copied, and an archive decompressed."""
     with ExitStack() as stack:
         try:
             source = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
@@ -304,19 +300,10 @@ def read_submissions(
     saga: str | None = None,
     is_known: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[Submission]:
-    """Yield the transactions of a file one by one; `read_documents` describes the file's form.
+    """Yield the checked transactions of a file; errors name the line.
 
-    An object is either `{saga, input, key?, deadline_ms?}` or the input alone.
-
-    Args:
-        stream: the file.
-        app: its sagas check the inputs.
-        saga: for inputs that name no saga; None = the app's first one.
-        is_known: whether the log has a transaction with this key. A new key that looks like
-            another one is refused.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE, naming the line.
+    An object is either `{saga, input, key?, deadline_ms?}` or the input alone, which is for `saga`
+    or else the app's first saga. A key that looks like another one is refused unless it `is_known`.
     """
     default = saga or app.sagas[0].name
     for line, value in read_documents(stream):
@@ -488,13 +475,7 @@ def _invalid_input(problem: str) -> DefiniteError:
 
 
 class Outcomes:
-    """Counts outcomes and keeps those to print, in memory that does not grow with the file.
-
-    A context manager.
-
-    Args:
-        keep_all: keep every outcome, in a temporary file, for `--json`.
-    """
+    """Counts and prints outcomes in bounded memory; `keep_all` spools them for `--json`."""
 
     def __init__(self, *, keep_all: bool) -> None:
         self._stack = ExitStack()

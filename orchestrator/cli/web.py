@@ -49,19 +49,19 @@ Host = Annotated[
         help="Address to listen on; by default only this machine reaches it. Others need a token."
     ),
 ]
-Port = Annotated[int, typer.Option(min=0, max=65_535, help="0 = any free port.")]
+Port = Annotated[
+    int, typer.Option(min=0, max=65_535, help="Port to listen on; 0 picks a free one.")
+]
 TokenFile = Annotated[
     Path | None,
     typer.Option(
         metavar="FILE",
-        help=f"Has the bearer token that requests need; else the variable {TOKEN_VARIABLE}.",
+        help=f"File with the bearer token that requests need; defaults to ${TOKEN_VARIABLE}.",
     ),
 ]
 AllowedHosts = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME", help="Another host name of this server without a token; repeatable."
-    ),
+    typer.Option(metavar="NAME", help="Host name to accept without a token; repeatable."),
 ]
 AllowedOrigins = Annotated[
     list[str] | None,
@@ -87,7 +87,8 @@ Webhooks = Annotated[
 SecretFile = Annotated[
     Path | None,
     typer.Option(
-        metavar="FILE", help=f"Signs webhooks (whsec_...); else the variable {SECRET_VARIABLE}."
+        metavar="FILE",
+        help=f"File with the webhook secret (whsec_...); defaults to ${SECRET_VARIABLE}.",
     ),
 ]
 Address = Annotated[
@@ -130,20 +131,20 @@ def console(
     port: Port = CONSOLE_PORT_DEFAULT,
     open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
     login: Annotated[
-        bool, typer.Option("--login", help="Ask for the token on loopback, too.")
+        bool, typer.Option("--login", help="Require the token on loopback too.")
     ] = False,
     new_token: Annotated[
-        bool, typer.Option("--new-token", help="Make a new token; the old one is void.")
+        bool, typer.Option("--new-token", help="Generate a new token and revoke the old one.")
     ] = False,
     allow_host: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Another host name of this console; repeatable."),
+        typer.Option(metavar="NAME", help="Additional host name of this console; repeatable."),
     ] = None,
     certificate: Certificate = None,
     private_key: PrivateKey = None,
     app: AppPath = None,
 ) -> None:
-    """Show transactions on a web page, and act on them; read-only while the deployment is down.
+    """Inspect and manage transactions in a browser; read-only while the deployment is down.
 
     Example: raytx console --data orders --open
     """
@@ -154,7 +155,7 @@ def console(
         with listen(host, port) as listener:
             server = WebServer(host, listener, certificate, private_key)
             access = _access(place, server, allow_host or [], login=login, new_token=new_token)
-            typer.echo(f"console of {place.data}: {server.url}  (Ctrl-C ends it)")
+            typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
             _print_token(access, place)
             if open_browser:
                 webbrowser.open(server.url)
@@ -237,7 +238,7 @@ def serve(
     app: AppPath = None,
     address: Address = None,
 ) -> None:
-    """Accept transactions over HTTP; /docs on its address describes the API.
+    """Accept transactions over HTTP; the page /docs describes the API.
 
     Uses the deployment that runs on the data directory, or starts one for as long as it serves.
 
@@ -273,7 +274,9 @@ def serve(
 
 
 def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:
-    typer.echo(f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (Ctrl-C ends it)")
+    typer.echo(
+        f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
+    )
     # Everything loaded so far is permanent, so the garbage collector can skip it
     gc.collect()
     gc.freeze()
@@ -289,7 +292,7 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
 
 
 def _token(file: Path | None, host: str) -> str | None:
-    """The token that requests need; only an address of this machine may go without one."""
+    """The token that requests need; only a loopback address may go without one."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
     if token is None and not is_loopback(host):
         raise DefiniteError(
@@ -330,11 +333,7 @@ def _webhooks(given: list[str]) -> dict[str, str]:
 
 
 def check_packages(command: str, names: Iterable[str]) -> None:
-    """Check that the packages of a command's extra, which has its name, are installed.
-
-    Raises:
-        DefiniteError: E_CONFIG, with what to install.
-    """
+    """Raise E_CONFIG unless the packages of the command's extra are installed."""
     missing = [name for name in names if importlib.util.find_spec(name) is None]
     if missing:
         raise DefiniteError(
@@ -377,18 +376,10 @@ def run_server(
     lifespan: bool = False,
     outgoing_max: int = 0,
 ) -> None:
-    """Serve an ASGI application until SIGTERM or SIGINT; requests under way are finished then.
+    """Serve an ASGI application until SIGTERM or SIGINT, then finish the requests in flight.
 
-    Args:
-        app: the application.
-        listener: where it listens.
-        certificate: for TLS; None = without.
-        private_key: of the certificate, if that does not contain it.
-        connections_max: further ones are refused; fewer if the open-file limit demands it.
-        shutdown_s_max: how long the requests under way may take at the end.
-        before_shutdown: called on the event loop when the end begins.
-        lifespan: whether the application has to be told of its start and end.
-        outgoing_max: the number of sockets that the application opens itself.
+    `before_shutdown` runs on the event loop when the shutdown begins. `outgoing_max` is the number
+    of sockets that the application opens itself, which count against the open-file limit.
     """
     # Only the two commands need it
     import uvicorn  # noqa: PLC0415
@@ -419,10 +410,9 @@ def run_server(
 
 
 def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
-    """Fit the connections into the open-file limit, which is raised first as far as is allowed.
+    """Return how many connections to serve and how many to accept; those in between get a 503.
 
-    Returns:
-        How many connections are served, and how many are accepted. Those in between get a 503.
+    The open-file limit is raised first, as far as is allowed.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     reserved = FILES_RESERVED + outgoing_max

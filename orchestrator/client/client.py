@@ -71,7 +71,7 @@ class _Used(NamedTuple):
 class Client:
     """A connection to one deployment.
 
-    It is thread-safe. As a context manager it closes what it started and nothing else.
+    It is thread-safe. As a context manager, it closes itself on exit.
     """
 
     def __init__(self, deployment: Deployment) -> None:
@@ -102,14 +102,14 @@ class Client:
         traceparent: str | None = None,
         wait_ms: int = 0,
     ) -> Handle:
-        """Start a transaction; returns at once, and many submits travel together.
+        """Start a transaction. The call returns at once; concurrent submits are sent in batches.
 
         Args:
             saga: its name or definition.
             data: the input, a model or plain data that fits it.
             key: idempotency key, 1 to 256 bytes. During the retention period the same key and input
-                is the same transaction. By default a new one is made; read it from `handle.key` to
-                ask again.
+                is the same transaction. By default a new key is generated; read it from
+                `handle.key` to retry.
             deadline_ms: time until the decision, 1 ms to 24 h; the saga's own by default.
             traceparent: W3C Trace Context of the span above the transaction's. Where the deployment
                 traces, the default is OpenTelemetry's current span.
@@ -187,10 +187,10 @@ class Client:
         *,
         timeout_s: float = QUERY_S_DEFAULT,
     ) -> QueryHandle:
-        """Ask a service for what is committed and held there, without a transaction.
+        """Read a service's committed state and holds, without a transaction.
 
-        It returns at once, and many queries travel together. While the service restarts, the query
-        is repeated.
+        The call returns at once; concurrent queries are sent in batches. While the service
+        restarts, the query is retried.
 
         Args:
             service: its name.
@@ -200,7 +200,7 @@ class Client:
 
         Returns:
             A handle: call `handle.answer()`, or `await handle`. It raises DefiniteError with
-                E_INVALID_INPUT (naming the field, or the queries that there are), E_SERVICE_ERROR
+                E_INVALID_INPUT (naming the field, or the existing queries), E_SERVICE_ERROR
                 (naming the line of the service that raised), E_TOO_LARGE, E_OVERLOADED, or the code
                 of the service's refusal; IndefiniteError with E_UNREACHABLE after `timeout_s`.
 
@@ -226,9 +226,9 @@ class Client:
     def act(
         self, kind: ActKind, transaction: str, *, who: str, reason: str, step: str = ""
     ) -> Handle:
-        """Act on one transaction as an operator; the act is recorded.
+        """Perform an operator action on one transaction; the action is recorded.
 
-        Programs call it by `raytx.Operator`.
+        Programs use it through `raytx.Operator`.
 
         Args:
             kind: RETRY, CANCEL or RESOLVE.
@@ -238,7 +238,7 @@ class Client:
             step: the step to resolve.
 
         Returns:
-            A handle. The outcome OPEN means that the act is done; any other one, that the
+            A handle. The outcome OPEN means that the action is done; any other one, that the
             transaction has ended that way.
 
         Raises:
@@ -303,7 +303,7 @@ class Client:
         self.deployment.detach()
 
     def leave_to_parent(self) -> None:
-        """In a forked process: connect again, as a client of this process, at the next use."""
+        """After a fork, make the child open its own connection when it next uses this client."""
         before = self._connection
         if isinstance(before, Connection):
             before.leave_to_parent()
@@ -351,7 +351,7 @@ def connect(
         try:
             return Client(deployment)
         except IndefiniteError:
-            # An embedded deployment ends once its last user has left it; any other may restart
+            # An embedded deployment stops when its last user leaves; any other may restart
             is_standalone = deployment.record.keeper
             # On a cluster another supervisor may be about to take over
             is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
@@ -403,7 +403,7 @@ def _encoded_request(query: str, request: Any) -> bytes:
     if len(payload) > INPUT_BYTES_MAX:
         raise DefiniteError(
             ErrorCode.TOO_LARGE,
-            f"{query}: a request of {len(payload)} bytes, at most {INPUT_BYTES_MAX}",
+            f"{query}: the request has {len(payload)} bytes; the limit is {INPUT_BYTES_MAX}",
         )
     return payload
 

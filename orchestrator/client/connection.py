@@ -1,4 +1,4 @@
-"""The client's own thread: an event loop that sends requests to the shards and settles handles."""
+"""The client's event loop, which sends requests to the shards and settles their handles."""
 
 # ruff: noqa: SLF001 - `_ShardChannel` is a part of the connection
 
@@ -53,12 +53,12 @@ from raytx.orchestrator.telemetry.event_log import log_event
 RETRY_S = 0.05
 WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
-# For tasks to end once they are cancelled; a user's callback may have started one that does not
+# How long cancelled tasks get to finish; one that a user's callback started may never do so
 CANCEL_S_MAX = 2.0
 # A call to a shard stays open until some transaction has its outcome: gather for about as long as
 # one takes
 GATHER_S_MAX = 0.005
-# How many deadlines of settled requests stay in the heap, in addition to as many as requests wait
+# Deadlines of settled requests that may stay in the heap, beyond one per waiting request
 _STALE_ENDS_MAX = 1_000
 
 # A shard and a saga, since a shard may be full for one saga only
@@ -69,7 +69,7 @@ Request = SubmitRequest | CancelRequest | LookupRequest | ActRequest
 _OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 # The number of a request and of its answer
 _NUMBER = attrgetter("number")
-# Never freed: their event loops would close what the kernel shares with the parent
+# Inherited connections are never freed: their event loops would close descriptors of the parent
 _KEPT: list[object] = []
 # Bound once, since they are compared for every outcome
 _RETRY, _REJECTED = OutcomeStatus.RETRY, OutcomeStatus.REJECTED
@@ -125,16 +125,11 @@ def _open_max(settings: Settings) -> int:
 
 
 class Connection:
-    """Sends requests of any thread in batches, and repeats each one until it is answered.
+    """Sends requests from any thread in batches, and retries each until it is answered.
 
-    Args:
-        shards: how many there are; partition p belongs to shard p % shards.
-        port: makes each shard's port.
-        service_port: makes the port for the queries of a service, by its name.
-        waiting_max: how many requests may be unanswered; more submits are refused.
-        release: closes the ports' connections, on the event loop. `close` returns its result.
-        loop: a running loop to use instead of a thread; `run` and `close` need the thread.
-        name: identifies this client at the shards; random by default.
+    Partition p belongs to shard p % shards. `release` closes the ports' connections on the event
+    loop, and `close` returns its result. A given `loop` replaces the connection's own thread, which
+    `run` and `close` need. `name` identifies the client at the shards.
     """
 
     def __init__(
@@ -188,22 +183,21 @@ class Connection:
         return len(self._handles)
 
     def refusal(self, key: str, saga: str) -> RefusedForNowError | None:
-        """Return why a submit of this key must not be sent now; None if it may be.
+        """Return the reason not to send a submit now, if there is one.
 
-        A full shard has said when to try again; a request before that would only cost it time that
-        it needs for accepted transactions. It may be full for one saga only, whose service does not
-        answer.
+        A full shard says when to retry; earlier requests would only take time from accepted
+        transactions. A shard may be full for just one saga, whose service is not responding.
         """
         if (sent := len(self._handles) - len(self._admission)) >= self._waiting_max:
             return OverloadedError(
-                f"{sent} requests of this client wait for an answer", FULL_RETRY_MS
+                f"{sent} requests of this client are still unanswered", FULL_RETRY_MS
             )
         if self._full_until_s:
             shard = partition_of_key(key) % self._shards
             left_s = self._full_until_s.get((shard, saga), 0.0) - self._now_s()
             if left_s > 0:
                 return OverloadedError(
-                    f"shard {shard} has said that it is full for {saga}", int(left_s * 1000) + 1
+                    f"shard {shard} has reported that it is full for {saga}", int(left_s * 1000) + 1
                 )
         if self._down_until_s:
             until_s, why = self._down_until_s.get(
@@ -222,7 +216,7 @@ class Connection:
         *,
         wait_ms: int = 0,
     ) -> Handle:
-        """Queue the request that `make(number)` returns; its handle settles when a shard answers."""
+        """Queue the request that `make(number)` returns; a submit may wait `wait_ms` for room."""
         number = next(self._numbers)
         handle = Handle(key, number, cancel)
         request = make(number)
@@ -255,11 +249,7 @@ class Connection:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def close(self) -> bool:
-        """Close the connection; handles that wait raise IndefiniteError: their outcome is unknown.
-
-        Returns:
-            The result of `release`; False if the connection was closed already.
-        """
+        """Close the connection and fail pending handles; return False if it was closed already."""
         with self._lock:
             if self._closed:
                 return False
@@ -269,28 +259,22 @@ class Connection:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        self._fail_handles("the client was closed before the outcome came")
+        self._fail_handles("the client was closed before the outcome arrived")
         return released
 
     def leave_to_parent(self) -> None:
-        """In a forked process: fail the waiting handles, whose outcomes go to the parent.
-
-        This object cannot be used any more.
-        """
+        """After a fork, fail the child's copies of pending handles."""
         error = IndefiniteError(
             ErrorCode.UNREACHABLE,
             "the request belongs to the process that this one was forked from, which gets its "
-            "outcome: ask again here with the same key",
+            "outcome: retry here with the same key",
         )
         for handle in list(self._handles.values()):
             handle.leave_to_parent(error)
         self.queries.leave_to_parent(error)
 
     def move(self, shards: int, waiting_max: int) -> None:
-        """Change the number of shards, and send each unanswered request to its new shard.
-
-        Call it on the event loop.
-        """
+        """On the event loop: change the number of shards, and reroute unanswered requests."""
         # A connection to a new run may open while this one closes
         if self._closed:
             return
@@ -306,7 +290,7 @@ class Connection:
         self._send(operations)
 
     def fail(self, text: str) -> None:
-        """Fail all requests that wait, and all new ones, since no answer will come."""
+        """Fail all pending and future requests."""
         self._failure = text
         self._fail_handles(text)
         self.queries.fail(text)
@@ -322,7 +306,7 @@ class Connection:
         self._loop.run_forever()
 
     def _uncaught(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Fail all requests after an unexpected error, so that they do not wait for ever."""
+        """Fail all requests after an unexpected error, so that they do not hang."""
         error = context.get("exception")
         text = f"this client has failed: {context['message']}" + (
             f" ({type(error).__name__}: {error})" if error else ""
@@ -380,16 +364,13 @@ class Connection:
         return others
 
     def _admit(self) -> None:
-        """Send the queued submits for which there is room, and fail those that waited too long.
-
-        A timer calls it again when that may change.
-        """
+        """Send the queued submits that have room, fail the expired ones, and set the next timer."""
         now_s = self._now_s()
         room = self._waiting_max - (len(self._handles) - len(self._admission))
         if admitted := self._admission.take(room, now_s):
             self._send([*admitted])
         for number in self._admission.take_ended(now_s):
-            text = "there was no room for as long as it was to wait"
+            text = "the deployment was still full after wait_ms"
             self._refuse(number, OverloadedError(text, FULL_RETRY_MS))
         if self._admission_timer is not None:
             self._admission_timer.cancel()
@@ -432,15 +413,15 @@ class Connection:
     def _refuse(self, number: int, error: RaytxError) -> None:
         """Fail a request; the error is definite only if no other copy of it can succeed.
 
-        Every copy meets the same fault in the request itself, but a lack of room may have ended
-        when the next copy arrives.
+        An invalid request fails in every copy, but an overload may be over when the next copy
+        arrives.
         """
         is_temporary = isinstance(error, RefusedForNowError) or error.code == ErrorCode.DISK_FULL
         if is_temporary and number in self._in_doubt:
             error = IndefiniteError(
                 ErrorCode.UNREACHABLE,
                 f"the request was sent again after a lost connection, and one copy was refused "
-                f"({error}); the other one may still be executed: ask again with the same key",
+                f"({error}); the other one may still be executed: retry with the same key",
             )
         if (handle := self._drop(number)) is not None:
             handle.settle(None, error)
@@ -454,9 +435,9 @@ class Connection:
         return self._handles.pop(number, None)
 
     def _refuse_unavailable(self, shard: int, message: OutcomeMessage) -> bool:
-        """Refuse a submit that a shard without its database has returned; returns whether it did.
+        """Refuse a submit that a shard returned for lack of its database; return whether it did.
 
-        One that was sent before may have begun a transaction then, so it waits for its outcome.
+        A submit that was sent before may have started a transaction, so it keeps waiting.
         """
         number = message.number
         was_sent_before = number in self._in_doubt or number in self._returned
@@ -488,7 +469,7 @@ class Connection:
 
 
 class AdmissionQueue:
-    """Queues submits for each shard and saga, oldest first, on the client's event loop."""
+    """Submits that wait until their shard has room for their saga, oldest first."""
 
     def __init__(self, full_until_s: Mapping[Slot, float]) -> None:
         self._full_until_s = full_until_s
@@ -516,7 +497,7 @@ class AdmissionQueue:
         self._queued.add(request.number)
 
     def put_back(self, number: int, now_s: float) -> bool:
-        """Queue a refused request again; returns False if its time is over."""
+        """Queue a refused request again; return False if it has expired."""
         slot, request, end_s = self._requests[number]
         if now_s >= end_s:
             return False
@@ -542,7 +523,7 @@ class AdmissionQueue:
         return taken
 
     def take_ended(self, now_s: float) -> list[int]:
-        """Drop the requests whose time is over; returns their numbers."""
+        """Drop the expired requests, and return their numbers."""
         ended = []
         while self._deadlines and self._deadlines[0][0] <= now_s:
             _, number = heapq.heappop(self._deadlines)
@@ -552,7 +533,7 @@ class AdmissionQueue:
         return ended
 
     def next_s(self, now_s: float) -> float:
-        """Return when to look again if no answer comes before; usually an answer makes room."""
+        """Return when to check again, unless an answer makes room first."""
         untils = (self._full_until_s.get(slot, 0.0) for slot in self._queues)
         return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
 
@@ -606,12 +587,8 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
 class InheritedConnection:
     """Replaces a client's connection in a forked process, until the client is used there.
 
-    A forked process has the memory of its parent, but none of its threads. Its copy of an open
-    client would never get an answer, and would write to the deployment in the parent's name.
-
-    Args:
-        parent: the connection that goes on in the parent.
-        reopen: opens a connection of this process, and has the client use it.
+    A child has its parent's memory but none of its threads. Its copy of a connection would never
+    get an answer, and would write to the deployment in the parent's name.
     """
 
     waiting = 0

@@ -1,4 +1,4 @@
-"""What a caller of `submit` gets: a handle to wait on, and then the outcome."""
+"""Handles of pending requests, and the outcome of a transaction."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class OutcomeKind(StrEnum):
 
     COMMITTED = "COMMITTED"
     ABORTED = "ABORTED"
-    # For operators only: the act is done, and the transaction goes on
+    # For operators only: the action is done, and the transaction continues
     OPEN = "OPEN"
 
 
@@ -97,7 +97,7 @@ class Outcome:
 
 
 class Pending(Generic[T]):
-    """A value or an error that comes later; thread-safe, awaitable on any event loop."""
+    """A future value or error; thread-safe, and awaitable on any event loop."""
 
     __slots__ = ("_callbacks", "_error", "_lock", "_value")
 
@@ -125,7 +125,7 @@ class Pending(Generic[T]):
         callback(self)
 
     def settle(self, value: T | None, error: RaytxError | None) -> None:
-        """For the client: store the value or the error, and wake those who wait."""
+        """Internal: store the value or the error, and run the callbacks."""
         with self._lock:
             self._value, self._error = value, error
             callbacks, self._callbacks = self._callbacks, None
@@ -137,7 +137,7 @@ class Pending(Generic[T]):
                 logging.getLogger("raytx").exception("a done-callback of %r raised", self)
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        """For the client in a forked process: fail this handle, which only the parent settles."""
+        """Internal: after a fork, fail the child's copy, which only the parent could settle."""
         if not self.done():
             self._error, self._callbacks = error, None
 
@@ -201,7 +201,7 @@ class Handle(Pending[Outcome]):
         """
         if not self._wait(timeout_s):
             raise IndefiniteError(
-                ErrorCode.PENDING, f"no outcome within {timeout_s} s; the transaction goes on"
+                ErrorCode.PENDING, f"no outcome within {timeout_s} s; the transaction continues"
             )
         return self._get()
 

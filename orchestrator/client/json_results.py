@@ -22,14 +22,7 @@ from raytx.orchestrator.values.redaction import redact
 def json_results(
     app: App, saga: str, results: Mapping[str, Any], *, redacted: bool = False
 ) -> dict[str, Any]:
-    """Convert the results of an outcome, by step name.
-
-    Args:
-        app: has the models.
-        saga: its name; "" if `needs_saga` is false.
-        results: plain data.
-        redacted: whether to hide everything that `redact` hides, for a terminal.
-    """
+    """Convert an outcome's results, by step name; `saga` may be "" unless `needs_saga`."""
     return {
         step: json_value(_result_models(app, saga, step), result, redacted=redacted)
         for step, result in results.items()
@@ -48,7 +41,7 @@ def needs_saga(app: App, steps: Iterable[str]) -> bool:
 def json_value(models: Iterable[type[BaseModel]], plain: Any, *, redacted: bool = False) -> Any:
     """Convert plain data with the first of the models that reads it back unchanged.
 
-    Data that fits none, because its model was edited since, stays plain: no member is lost.
+    If none does, because the model was edited since, the data stays plain so that no field is lost.
     """
     for model in models:
         if is_plain_in_json(model):

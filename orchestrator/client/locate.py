@@ -19,13 +19,9 @@ _REMEDY = (
 
 
 def named_app(app: str | App | None) -> tuple[str | None, App | None]:
-    """Return the import path of an app, and the app itself where this program has imported it.
+    """Return an app's import path, and the app itself if this program has imported it.
 
-    Args:
-        app: `package.module:attribute`, or the app; it may be defined in the script that runs.
-
-    Raises:
-        DefiniteError: E_CONFIG: no other process could import it, with what to write instead.
+    Raises E_CONFIG if no other process could import it.
     """
     if app is None:
         return None, None
@@ -49,11 +45,8 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
 def named_directory(data: str | Path) -> Path:
     """Return the absolute path of a data directory, or of a URL's directory on this machine.
 
-    A Ray worker runs where its cluster was started. There a relative path would name another, empty
-    directory than the same path in the driver.
-
-    Raises:
-        DefiniteError: E_DATA_DIR: the driver's directory is unknown here.
+    A Ray worker runs where its cluster was started, so a relative path is resolved against the
+    driver's directory. Raises E_DATA_DIR if that is unknown.
     """
     if is_url(data):
         return place_at(data).path
@@ -130,13 +123,13 @@ def _importable(module: ModuleType) -> str:
     if name is None:
         raise DefiniteError(
             ErrorCode.CONFIG,
-            f"app: actors cannot import what was typed in or piped into Python: {_REMEDY}",
+            f"app: actors cannot import code that was typed or piped into Python: {_REMEDY}",
         )
     return name
 
 
 def _name_of(main: ModuleType) -> str | None:
-    """Return the name by which other processes can import the script that runs."""
+    """Return the name under which other processes can import the running script."""
     # Started by `python -m`
     if main.__spec__ is not None:
         return main.__spec__.name.removesuffix(".__main__")

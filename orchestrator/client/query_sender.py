@@ -47,12 +47,7 @@ class _Waiting(NamedTuple):
 
 
 class QuerySender:
-    """Repeats each query until it is answered or its time is over; callable from any thread.
-
-    Args:
-        loop: the client's event loop, on which the queries are sent.
-        port: makes the port of a service by its name.
-    """
+    """Retries each query until it is answered or times out; callable from any thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, port: Callable[[str], ActorPort]) -> None:
         self._loop, self._port = loop, port
@@ -69,17 +64,7 @@ class QuerySender:
         self._problems: dict[str, str] = {}
 
     def ask(self, service: str, query: str, request: bytes, timeout_s: float) -> QueryHandle:
-        """Send a query.
-
-        Args:
-            service: name of the service.
-            query: name of the query.
-            request: encoded.
-            timeout_s: after this time the handle raises E_UNREACHABLE.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: the client is closed.
-        """
+        """Send an encoded query; its handle raises E_UNREACHABLE after `timeout_s`."""
         handle, number = QueryHandle(), next(self._numbers)
         with self._lock:
             if self._failure:
@@ -91,14 +76,14 @@ class QuerySender:
                 self._queue.append(QueryRequest(number, query, request))
                 wake, self._woken = not self._woken, True
         if is_full:
-            text = f"{WAITING_MAX} queries of this client wait for an answer"
+            text = f"{WAITING_MAX} queries of this client are still unanswered"
             handle.settle(None, OverloadedError(text, RETRY_AFTER_MS))
         elif wake:
             self._loop.call_soon_threadsafe(self._flush)
         return handle
 
     def fail(self, text: str) -> None:
-        """Fail all queries that wait, and all new ones, since no answer will come."""
+        """Fail all pending and future queries."""
         with self._lock:
             self._failure = text
             waiting, self._waiting = self._waiting, {}
@@ -110,7 +95,7 @@ class QuerySender:
             one.handle.leave_to_parent(error)
 
     async def close(self) -> None:
-        """End the calls that are under way, on the event loop."""
+        """Cancel the calls in flight; call it on the event loop."""
         for timer in self._timers.values():
             timer.cancel()
         for client in self._clients.values():

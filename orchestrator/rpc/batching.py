@@ -1,18 +1,17 @@
-"""Batched calls between a client and a server: what costs is the call, not the operation in it.
+"""Batched calls between a client and a server, since a call costs more than an operation in it.
 
-A client sends what has gathered in one call, and lets the rest gather until that call is answered.
-A second call leaves beside it only when a whole batch is waiting, or when the first takes unusually
-long or is held open only to collect slow results. So a single operation waits for no other, batches
-grow with the load, and a slow operation delays no other.
+A client sends its queued operations in one call, and queues new ones until that call returns. It
+starts a second call only when a full batch is waiting, or when the first is slow or merely collects
+results. So a lone operation leaves at once, batches grow with the load, and a slow operation delays
+no other.
 
-A server starts the operations and answers with the results that are ready. When a call fails, or
-another server answers than before (a successor, or one that has forgotten this client), the outcome
-of everything outstanding is unknown. The client sends it again, which is harmless since every
-operation is idempotent.
+A server starts the operations and answers with the results that are ready. If a call fails, or the
+answer comes from a new session (the server restarted, or forgot this client), the outcome of all
+outstanding operations is unknown. They are idempotent, so the client resends them.
 
-A call that its client has given up on may still reach the server, and take results that nobody
-receives. So the server counts the results of a session, and a client that has received fewer also
-sends everything again.
+A call that the client has abandoned may still reach the server and take results that nobody
+receives. The server therefore counts the results of a session, and a client that has received fewer
+also resends everything.
 """
 
 from __future__ import annotations
@@ -87,15 +86,15 @@ class Channel(ABC, Generic[Op, Result]):
     def finishes(self, _operation: Op, /) -> bool:
         """Return whether an operation ends work that nobody waits for any more.
 
-        It may leave a little later with others, but goes first when not all fit into one call.
+        It may be deferred briefly, but has priority when a batch overflows.
         """
         return False
 
     def lost(self, error: IndefiniteError) -> None:
-        """Learn that the server does not answer; called once per outage."""
+        """Called once per outage, when the server stops answering."""
 
     def repeated(self, keys: Iterable[Hashable]) -> None:
-        """Learn of operations that are sent again unanswered: the server may run both copies."""
+        """Called for unanswered operations that are resent: the server may run both copies."""
 
 
 @dataclass(slots=True)
@@ -117,7 +116,7 @@ class BatchingClient(Generic[Op, Result]):
         self._calls: set[asyncio.Task[None]] = set()
         self._session_id = ""
         self._tally = _Tally("")
-        # The batches of the calls under way that carry operations, by their `id`
+        # The batches of the calls in flight that carry operations, by their `id`
         self._carrying: dict[int, list[Op]] = {}
         # Moving average of how long such a call takes
         self._round_s = GATHER_S_MIN
@@ -138,7 +137,7 @@ class BatchingClient(Generic[Op, Result]):
         return list(self._outstanding.values())
 
     def send(self, operations: Iterable[Op]) -> None:
-        """Queue operations; they leave at once unless others are on their way."""
+        """Queue operations; they are sent at once unless a call is in flight."""
         key_of, outstanding, unsent = self._channel.key, self._outstanding, self._unsent
         for operation in operations:
             key = key_of(operation)
@@ -148,7 +147,7 @@ class BatchingClient(Generic[Op, Result]):
         self._pump()
 
     def resend(self, keys: Iterable[Hashable]) -> None:
-        """Send operations again that are outstanding and were answered with "try again"."""
+        """Resend outstanding operations that the server asked to retry."""
         operations = [self._outstanding[key] for key in keys if key in self._outstanding]
         if operations:
             self.send(operations)
@@ -158,7 +157,7 @@ class BatchingClient(Generic[Op, Result]):
         self._unsent.pop(key, None)
 
     async def close(self) -> None:
-        """End the session; the outcome of what is outstanding stays unknown."""
+        """End the session; the outcome of outstanding operations stays unknown."""
         self._closed = True
         self._stop_gathering()
         if self._deferral is not None:
@@ -192,7 +191,7 @@ class BatchingClient(Generic[Op, Result]):
         self._pump()
 
     def _send_beside(self) -> None:
-        """Send what has gathered for long enough beside the call that is under way."""
+        """Start a second call for operations that have waited long enough behind the first."""
         self._gathered = None
         is_usable = not self._closed and not self._broken
         if self._unsent and is_usable and len(self._calls) < CALLS_IN_FLIGHT:
@@ -226,14 +225,13 @@ class BatchingClient(Generic[Op, Result]):
     def _ended(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
         tally = self._tally
-        # While a call is under way, the missing results may be in its answer
+        # While a call is in flight, the missing results may be in its answer
         if tally.received < tally.sent and not self._calls:
             tally.received = tally.sent
             self._send_again()
         self._pump()
         if not call.cancelled() and (error := call.exception()) is not None:
-            # A bug in `encode`, `decode` or `deliver`: the event loop's exception handler reports
-            # it
+            # A bug in the channel, for the event loop's exception handler
             raise error
 
     async def _call(self, batch: list[Op]) -> None:
@@ -243,7 +241,7 @@ class BatchingClient(Generic[Op, Result]):
             try:
                 answer = await self._port.call(self._channel.encode(batch))
             finally:
-                # Before reconnecting: a new session is not sent what counts as under way
+                # Before reconnecting: operations in flight are not resent to a new session
                 self._carrying.pop(id(batch), None)
         except IndefiniteError as error:
             await self._reconnect(error)
@@ -274,7 +272,7 @@ class BatchingClient(Generic[Op, Result]):
                 if self._unsent:
                     self._unsent.pop(key, None)
         if session_id and session_id != self._session_id:
-            # This server knows only this call; calls under way will name their own session
+            # This server knows only this call; calls in flight will name their own session
             if self._session_id:
                 self._send_again(but=itertools.chain(batch, *self._carrying.values()))
             self._session_id = session_id
@@ -293,10 +291,10 @@ class BatchingClient(Generic[Op, Result]):
         self._channel.repeated(self._unsent.keys() - unsent.keys())
 
     async def _reconnect(self, error: IndefiniteError) -> None:
-        """Probe until the server answers, then send everything outstanding again.
+        """Probe until the server answers, then resend all outstanding operations.
 
-        Only one of the failed calls does so. A probe that has not failed for a while was accepted:
-        it is held because what it asks for is slow.
+        Only one of the failed calls does this. A probe that does not fail promptly was accepted,
+        and is being held because its operation is slow.
         """
         if self._broken:
             return
@@ -340,19 +338,11 @@ class _Peer(Generic[Result]):
 
 
 class BatchingServer(Generic[Result]):
-    """Keeps the results that are ready for each client, and the calls that wait for some.
+    """Holds each client's ready results, and the calls that wait for some, on one event loop.
 
-    It lives on one event loop. A session is what this server knows of a client, from the client's
-    first call until the server forgets it. Answers name the session, so that a client notices when
-    what it sent before is not known any more.
-
-    Args:
-        size: about how many bytes a result adds to an answer.
-        new_id: names a session.
-
-    Attributes:
-        busy: whether a batch is being made durable. Then a newer call does not make an older one
-            return empty, since results are about to be ready.
+    A session lasts from a client's first call until the server forgets the client. Answers name the
+    session, so the client notices when its earlier operations are forgotten. While `busy`, a batch
+    is being made durable; results are imminent, so a newer call does not release an older one.
     """
 
     def __init__(
@@ -382,14 +372,10 @@ class BatchingServer(Generic[Result]):
         return 0 if peer is None else peer.sent
 
     async def collect(self, peer_name: str, *, empty: bool = False) -> list[Result]:
-        """Return results for a client as soon as there are some.
+        """Return a client's results as soon as there are any.
 
-        The list is empty if a newer call of the client came, or after `HOLD_S_MAX`.
-
-        Args:
-            peer_name: the client's.
-            empty: whether the call brought no operation. If it is the client's first, it has
-                nothing to wait for.
+        Returns nothing if the client makes a newer call, after `HOLD_S_MAX`, or at once if this is
+        its first call and is `empty` of operations.
         """
         loop = asyncio.get_running_loop()
         self.open(peer_name)

@@ -1,4 +1,4 @@
-"""The calling side of socket connections: one connection to each actor, made when it is needed."""
+"""The calling side of socket connections: one connection per actor, opened on demand."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.telemetry.event_log import log_event
 
 CONNECT_S_MAX = 3.0
-# After a failure, calls go through Ray for so long before a socket is tried again
+# After a failure, calls go through Ray for this long before a socket is tried again
 FALLBACK_S = 10.0
 
 
@@ -50,11 +50,8 @@ class FallbackPort(ActorPort, Protocol):
 class SocketTransport:
     """The connections of one event loop to the actors of one deployment.
 
-    Args:
-        fallback: makes the port of a method, by the names of actor and method, that always works.
-            It asks where the actor listens, and carries what cannot go over a socket.
-        refused: counts, by reason, the connections that this side ends because of an invalid
-            answer.
+    `fallback` makes ports that look up an actor's address and carry calls that cannot use a socket.
+    `refused` counts, by reason, the connections closed because of an invalid answer.
     """
 
     def __init__(
@@ -83,13 +80,7 @@ class SocketTransport:
 
 
 class SocketPort:
-    """Calls one method of one actor, over a socket where possible and else by the fallback.
-
-    Args:
-        connection: to the actor.
-        name: the method's.
-        fallback: the same method; its time limit holds for both ways.
-    """
+    """Calls one method over a socket or through the fallback, whose timeout applies to both."""
 
     def __init__(self, connection: _ActorConnection, name: str, fallback: FallbackPort) -> None:
         self._connection, self._name, self._fallback = connection, name, fallback
@@ -134,11 +125,7 @@ class _ActorConnection:
         self._fallback_until_s = 0.0
 
     async def session(self) -> Session | None:
-        """Return an open connection; None if only Ray can reach the actor now.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; nothing was sent.
-        """
+        """Return an open connection, or None if only the fallback can reach the actor now."""
         if self._session is not None and self._session.open:
             return self._session
         if self._connecting is None:
@@ -186,14 +173,7 @@ class _ActorConnection:
 
 
 class Session(asyncio.Protocol):
-    """One connection, and the calls that wait for an answer from it.
-
-    Args:
-        actor: name of the other end, for messages.
-        refused: see `SocketTransport`.
-        frame_bytes_max: a longer answer ends the connection.
-        ended: called once, when the connection is closed.
-    """
+    """One connection and its pending calls; `ended` is called once, when it closes."""
 
     def __init__(
         self,
@@ -231,12 +211,12 @@ class Session(asyncio.Protocol):
                 level="ERROR",
                 service=self._actor,
                 status=error.reason,
-                message="an answer could not be read: the outcome of calls under way is unknown",
+                message="an answer could not be read: the outcome of calls in flight is unknown",
             )
             self.end()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Fail the calls that wait: they may or may not have been executed."""
+        """Fail the pending calls, which may or may not have been executed."""
         self.open = False
         waiting, self._waiting = self._waiting, {}
         for answer in waiting.values():
@@ -257,7 +237,7 @@ class Session(asyncio.Protocol):
             self._waiting.pop(number, None)
 
     def send(self, message: Handshake | Request) -> None:
-        """Send a message; callers limit how many are under way."""
+        """Send a message; callers limit how many are in flight."""
         self._transport.write(frame(message))
 
     def end(self) -> None:
@@ -296,11 +276,7 @@ def leave_sessions_to_parent() -> None:
 
 
 async def open_session(address: Address, session: Session) -> None:
-    """Connect a session and send the handshake.
-
-    Raises:
-        OSError: no process listens there, or another user's does.
-    """
+    """Connect and send the handshake; raises OSError unless this user's process listens there."""
     loop = asyncio.get_running_loop()
     # Connect the socket here: not every event loop supports addresses in the abstract namespace
     if address.path:
@@ -317,7 +293,7 @@ async def open_session(address: Address, session: Session) -> None:
     elif address.host:
         await loop.create_connection(lambda: session, address.host, address.port)
     else:
-        raise OSError("it listens nowhere")
+        raise OSError("the actor has no address")
     if not session.open:
         raise ConnectionRefusedError("another user's process listens there")
     session.send(Handshake(SCHEMA_VERSION, address.incarnation, address.token))

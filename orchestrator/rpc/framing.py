@@ -17,11 +17,11 @@ from raytx.orchestrator.storage.place import Address
 
 SCHEMA_VERSION = 1
 HANDSHAKE_BYTES_MAX = 512
-# Ray carries what is longer: it has an object store for it
+# Longer payloads go through Ray's object store
 FRAME_BYTES_MAX = 256 * 1024 * 1024
 # More than a frame adds to its payload
 ENVELOPE_BYTES = 1_024
-# Data that is not acknowledged for so long ends a connection: see tcp(7)
+# Data that is not acknowledged for this long closes a connection: see tcp(7)
 TCP_SILENCE_MS_MAX = 4_000
 _LENGTH_BYTES = 4
 # The argument of an actor's method
@@ -29,11 +29,7 @@ Payload = bytes | int
 
 
 class FrameError(Exception):
-    """The other side broke the protocol, so the connection must end.
-
-    Args:
-        reason: one word; metrics count by it.
-    """
+    """The peer broke the protocol; `reason` is one word, by which metrics count."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -41,13 +37,7 @@ class FrameError(Exception):
 
 
 class Handshake(msgspec.Struct, frozen=True, array_like=True):
-    """Names the actor that is meant, and proves that Ray has given out its address.
-
-    Attributes:
-        schema: version of these frames.
-        incarnation: of the actor.
-        token: of that incarnation.
-    """
+    """Names the actor's incarnation; the token proves that the address came through Ray."""
 
     schema: int
     incarnation: str
@@ -61,14 +51,9 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True):
-    """The result of a call: the method's answer, or a message where it raised an error.
+    """A method's answer if `done`, or else an error message.
 
-    Attributes:
-        number: the call's.
-        done: whether there is an answer.
-        answer: the answer or the message.
-        too_long: the call was executed, but no frame can hold its answer; Ray can carry the next
-            one.
+    `too_long` means that the call was executed but its answer fits no frame; a retry must use Ray.
     """
 
     number: int
@@ -78,11 +63,7 @@ class Response(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrameBuffer:
-    """Cuts the bytes that arrive into frames.
-
-    Attributes:
-        bytes_max: a longer frame is refused before it is read.
-    """
+    """Splits incoming bytes into frames; one over `bytes_max` is refused before it is read."""
 
     __slots__ = ("_data", "bytes_max")
 
@@ -91,13 +72,7 @@ class FrameBuffer:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yield the frames that are complete now, without their lengths.
-
-        `bytes_max` may change from one frame to the next.
-
-        Raises:
-            FrameError: a frame is longer than allowed.
-        """
+        """Yield the bodies of the complete frames; `bytes_max` may change between them."""
         # The usual case: exactly one frame
         if not self._data and self._length(data) == len(data):
             yield data[_LENGTH_BYTES:]
@@ -141,11 +116,7 @@ def frame(message: Handshake | Request | Response) -> bytes:
 
 
 def decode(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
-    """Decode the message in a frame.
-
-    Raises:
-        FrameError: there is no such message in it.
-    """
+    """Decode a frame's body, or raise `FrameError`."""
     try:
         return decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError):

@@ -1,8 +1,8 @@
-"""The way into a deployment for programs that are not connected to its Ray cluster.
+"""The entry point for programs that are not connected to a deployment's Ray cluster.
 
-The supervisor listens on a socket whose address and token are in the deployment's record.
-The gateway tells clients where the actors listen, carries the few calls that cannot go to them
-directly, and knows which programs use an embedded deployment.
+The supervisor listens on a socket whose address and token are in the deployment's record. The
+gateway tells clients where the actors listen, forwards the few calls that cannot reach them
+directly, and tracks which programs use an embedded deployment.
 """
 
 from __future__ import annotations
@@ -36,17 +36,12 @@ class Call(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Gateway:
-    """Serves clients in a thread of its own.
+    """Serves clients on its own thread.
 
-    A user is a client that has called `stay`, for as long as its connection is open.
-
-    Args:
-        transport: makes, on the gateway's event loop, the transport to the deployment's actors.
-        statuses: returns the status of every actor, within so many seconds.
-        scrape: returns the metrics that Ray's agents have, within so many seconds.
-        unused: called when the last user has left, or none has come at all; after that no other is
-            let in.
-        for_any_host: whether to listen on the node's address, instead of a Unix socket.
+    A user is a client that has called `stay` and is still connected. `unused` is called when the
+    last user leaves, or if none arrives; later users are refused. `statuses` and `scrape` take a
+    timeout in seconds. With `for_any_host` it listens on the node's address instead of a Unix
+    socket.
     """
 
     def __init__(
@@ -119,7 +114,7 @@ class Gateway:
     async def _stay(self, pid: int) -> bytes:
         """Count a user until its connection ends; never answered."""
         if self._over:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "the deployment is about to end")
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "the deployment is shutting down")
         self._users[pid] += 1
         try:
             await self._loop.create_future()
@@ -129,10 +124,7 @@ class Gateway:
         return b""
 
     async def _leave(self, _pid: int) -> bytes:
-        """Return whether the deployment ends with this user, which then disconnects and waits.
-
-        If so, no other user is let in from now on.
-        """
+        """Return whether the deployment stops with this user; if so, refuse new users."""
         ends = self._unused is not None and self._users.total() <= 1
         if ends:
             self._end()

@@ -50,11 +50,10 @@ SECRET_BYTES_MIN: Final = 24
 
 
 class UnknownEffectError(IndefiniteError):
-    """A request without a valid answer: it is unknown what the request has done.
+    """A request got no valid answer, so its effect is unknown.
 
-    Attributes:
-        response: the answer, if there was one; the provider's circuit breaker reads it.
-        retry_after_ms: how long to wait at least before the next attempt.
+    The provider's circuit breaker reads `response`. `retry_after_ms` is the least delay before a
+    retry.
     """
 
     def __init__(self, message: str, response: HttpAnswer | None = None) -> None:
@@ -108,15 +107,10 @@ class HttpAnswer(NamedTuple):
 
 
 class Connections:
-    """Reusable connections to one URL.
+    """Reusable connections to one URL; a user and password in it become Basic authentication.
 
     This uses the transport of httpx2 without its client, so there are no cookies, redirects,
-    passwords from `.netrc` or logged URLs.
-
-    Args:
-        url: a user and password in it are sent as Basic authentication.
-        call_s_max: how long the parts of a request may take.
-        transport: replaces the default transport, and with it the proxy setting.
+    passwords from `.netrc` or logged URLs. A given `transport` also replaces the proxy setting.
     """
 
     def __init__(
@@ -147,17 +141,9 @@ class Connections:
         path: str = "",
         name: str = "request",
     ) -> HttpAnswer:
-        """Send a request, and read its answer up to a bound.
+        """Send a request and read its bounded answer, or raise `UnknownEffectError`.
 
-        Args:
-            headers: of the request.
-            body: of the request.
-            method: of the request.
-            path: is appended to the URL.
-            name: of the request, for error messages.
-
-        Raises:
-            UnknownEffectError: there is no complete answer.
+        `path` is appended to the URL, and `name` describes the request in errors.
         """
         import httpx2  # noqa: PLC0415 - loaded where a request is sent, not by commands such as `raytx list`
 
@@ -209,11 +195,7 @@ class Connections:
 class Signer:
     """Signs messages as Standard Webhooks specifies (https://www.standardwebhooks.com).
 
-    Args:
-        secret: `whsec_` and 24 random bytes or more, in base64.
-
-    Raises:
-        DefiniteError: E_CONFIG: the secret has another form, or is too short.
+    The secret is `whsec_` and at least 24 random bytes in base64; any other raises E_CONFIG.
     """
 
     def __init__(self, secret: str) -> None:
@@ -257,11 +239,7 @@ def is_local_host(host: str) -> bool:
 
 
 def configured_proxy() -> str:
-    """The URL of the proxy for outgoing requests; "" if there is none.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
+    """The URL of the proxy for outgoing requests, or ""; raises E_CONFIG if it is invalid."""
     proxy = os.environ.get(PROXY_VARIABLE, "").strip()
     if proxy and not is_http_url(proxy):
         raise DefiniteError(
@@ -287,7 +265,7 @@ class _Pool:
 
         parts = urlsplit(url)
         proxy = None if _bypasses_proxy(parts.hostname or "") else configured_proxy() or None
-        # To read the certificates takes a while, and http needs none
+        # Loading the certificates takes a while, and http needs none
         is_secure = parts.scheme == "https"
         tls = httpx2.create_ssl_context() if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         limits = httpx2.Limits(keepalive_expiry=IDLE_S_MAX)

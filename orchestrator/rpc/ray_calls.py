@@ -21,14 +21,9 @@ from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort
 
 
 class RayPort:
-    """Calls one method of one named actor, bytes to bytes.
+    """Calls one method of a named actor, which is looked up again after every failure.
 
-    Args:
-        namespace: the deployment's.
-        actor: the actor's name; it is looked up again after every failure.
-        method: takes and returns bytes.
-        timeout_s: after this time the outcome counts as unknown; None where the other side sets the
-            limit.
+    After `timeout_s` the outcome counts as unknown; with None, the other side sets the limit.
     """
 
     def __init__(

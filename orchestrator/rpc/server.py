@@ -1,4 +1,4 @@
-"""The listening side of socket connections: serves an actor's methods to processes Ray let in."""
+"""The listening side of socket connections: serves an actor's methods to authenticated peers."""
 
 from __future__ import annotations
 
@@ -45,21 +45,14 @@ _CREDENTIALS = struct.Struct("3i")
 
 
 class Endpoint:
-    """Listens for one incarnation of an actor, from the first time that its address is asked for.
+    """Listens for one incarnation of an actor, starting when its address is first requested.
 
-    The address is given out through Ray, so Ray has let in every process that knows the token. Each
-    incarnation has a token of its own: a predecessor's opens nothing. Within a host the kernel also
-    reports which user's process connects.
+    The address and token are handed out through Ray, so only processes that Ray admitted can
+    connect. Each incarnation has its own token. Within a host, the peer's user is checked too.
 
-    Args:
-        methods: those that may be called, by name; each takes bytes or a number, and returns bytes.
-        node_ip: returns the address on which to listen for other hosts; Ray's by default.
-        frame_bytes_max: a longer request ends the connection, a longer answer is refused.
-
-    Attributes:
-        refused: how many connections were ended because of what came over them, by reason. The
-            actor's connections to others count here too.
-        unauthenticated: connections without a handshake so far.
+    Each of `methods` takes bytes or a number, and returns bytes. A request over `frame_bytes_max`
+    closes the connection, and a longer answer is refused. `refused` counts, by reason, the actor's
+    incoming and outgoing connections that were closed for a protocol violation.
     """
 
     def __init__(
@@ -79,12 +72,9 @@ class Endpoint:
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}
 
     async def address(self, host: str) -> bytes:
-        """Return where a process on a host can connect: msgpack of `Address`, to send through Ray.
+        """Return the encoded `Address` for a process whose `this_host()` is `host`.
 
         The address is empty if this process cannot listen now; calls then go through Ray.
-
-        Args:
-            host: what `this_host` returns there.
         """
         same_host = host == this_host()
         if same_host not in self._servers:
@@ -242,10 +232,7 @@ class _Session(asyncio.Protocol):
 
 
 def is_same_user(sock: socket.socket) -> bool:
-    """Return whether this user's process, or root's, is at the other end of a Unix socket.
-
-    The kernel reports nothing of TCP connections: they count as the same user's.
-    """
+    """Return whether a Unix socket's peer is this user or root; TCP peers cannot be checked."""
     if sock.family != socket.AF_UNIX:
         return True
     _, uid, _ = _CREDENTIALS.unpack(
@@ -256,10 +243,7 @@ def is_same_user(sock: socket.socket) -> bool:
 
 @lru_cache(maxsize=1)
 def this_host() -> str:
-    """Return what is equal for two processes that can meet on a Unix socket.
-
-    It names the boot and the network namespace.
-    """
+    """Identify the boot and network namespace, which processes must share to use a Unix socket."""
     return f"{boot_id()}/{Path('/proc/self/ns/net').stat().st_ino}"
 
 

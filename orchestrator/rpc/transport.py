@@ -1,8 +1,7 @@
-"""What the processes of a deployment ask each other, over any transport.
+"""The calls between the processes of a deployment, over a socket, Ray or the gateway.
 
-Nothing here knows whether a call goes over a socket, through Ray or by a gateway. A failed call
-means that its outcome is unknown, so every failure is an IndefiniteError and the caller sends
-again.
+The outcome of a failed call is unknown, so every call here raises IndefiniteError when it fails,
+and the caller retries.
 """
 
 from __future__ import annotations
@@ -55,11 +54,7 @@ class ActorPort(Protocol):
     """One method of one actor: a `RayPort`, a `GatewayPort` or a `SocketPort`."""
 
     async def call(self, payload: Any) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
+        """Call once; after an IndefiniteError the call may or may not have been executed."""
 
 
 class MakePort(Protocol):
@@ -68,7 +63,7 @@ class MakePort(Protocol):
     def __call__(self, actor: str, method: str) -> ActorPort: ...
 
     def close(self) -> None:
-        """End all connections; the outcome of calls under way stays unknown."""
+        """Close all connections; the outcome of calls in flight stays unknown."""
 
 
 class RemoteLog:
@@ -83,11 +78,7 @@ class RemoteLog:
         self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
 
     async def append(self, request: AppendRequest) -> AppendReply:
-        """Append a batch.
-
-        Raises:
-            IndefiniteError: the records may or may not be durable; append the same batch again.
-        """
+        """Append a batch; after a failure it may be durable, so retry the same batch."""
         return _APPEND.decode(await self._append.call(encode(request)))
 
     async def take(self, request: TakeRequest) -> TakeReply:
@@ -121,14 +112,10 @@ class RemoteOwners:
         self._shards: dict[int, ActorPort] = {}
 
     async def ask(self, inquiries: list[Inquiry]) -> list[Command]:
-        """Return what to do with rows that are prepared but undecided, and whose shard is silent.
+        """Ask the owning shards what to do with rows that are in doubt.
 
-        The log names the shard that owns each transaction now. One that does not answer delays the
-        others only up to `INQUIRE_S_MAX`; the service asks again later for what only that shard
-        knows.
-
-        Raises:
-            IndefiniteError: nobody answered.
+        A shard that does not answer delays the others by at most `INQUIRE_S_MAX`, and the service
+        asks again later. This raises only if no shard answers.
         """
         by_partition: dict[int, list[Inquiry]] = {}
         for inquiry in inquiries:
@@ -158,7 +145,7 @@ class RemoteOwners:
         return [command for commands in answers.values() for command in commands]
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
-        """Report to the log which database a service runs on; returns a reason for refusal, or ""."""
+        """Register a service's database with the log; return the reason for a refusal, or ""."""
         payload = msgspec.msgpack.encode({"name": name, "uuid": uuid, "sequence": sequence})
         return (await self._register.call(payload)).decode()
 
@@ -179,12 +166,7 @@ class RemoteOwners:
 
 
 async def call_until_answered(call: Callable[[], Awaitable[T]], pause_s: float = RETRY_S) -> T:
-    """Repeat a call that may be repeated until it is answered.
-
-    Args:
-        call: starts one attempt.
-        pause_s: between two attempts.
-    """
+    """Retry an idempotent call until it is answered."""
     while True:
         try:
             return await call()

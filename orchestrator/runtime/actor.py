@@ -1,4 +1,4 @@
-"""What the Ray actors of the transaction log, the shards and the services have in common."""
+"""The base class of the Ray actors: the transaction log, the shards and the services."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ from raytx.orchestrator.telemetry.watchdog import Watchdog
 
 # Python's own thresholds suit small programs: they would start hundreds of collections a second
 GC_THRESHOLDS = (100_000, 50, 100)
-# Where the data is on a server, an actor checks so often that it is still the owner, also when it
-# has nothing to do: a successor or a failover may have come.
+# How often an actor whose data is on a server confirms that it is still the owner
 CONFIRM_EVERY_S = 2.0
 OPEN_RETRY_S = 1.0
 
@@ -68,28 +67,23 @@ class Process:
         return Writer(name, failed)
 
     def make_watchdog(self, stuck_after_ms: int) -> Watchdog:
-        """Make the watchdog, which ends the process when the actor is stuck."""
+        """Make the watchdog, which exits the process when the actor is stuck."""
         return Watchdog(stuck_after_ms)
 
     def start_serving(self) -> None:
         collect_garbage_rarely()
 
     def end(self, error: BaseException) -> NoReturn:  # noqa: ARG002 - a simulation reports it
-        """End the process at once because of an error."""
+        """Exit the process at once because of an error."""
         os._exit(1)
 
 
 class Actor:
-    """An asynchronous Ray actor that opens in a task of its own, and serves once that is done.
+    """An asynchronous Ray actor that opens its store in the background, and then serves.
 
-    Its state is "recovering" until it is "serving" or, where it cannot use its data, "refused".
-
-    Args:
-        name: the actor's.
-        deployment: the Ray namespace.
-        settings: of the deployment, as `Settings.pack` returns them.
-        methods: those that other processes may call over a socket, by name.
-        process: it runs in this one.
+    Its state is "recovering", then "serving", or "refused" if it cannot use its data. `deployment`
+    is the Ray namespace, `settings` comes from `Settings.pack`, and `methods` are those that other
+    processes may call over a socket.
     """
 
     def __init__(
@@ -117,7 +111,7 @@ class Actor:
     def _status(
         self, role: str, *, epoch: int, restarts: int, detail: Any = None, **more: Any
     ) -> bytes:
-        """Encode what every actor reports of itself, and `more`."""
+        """Encode the status fields that all actors report, and `more`."""
         return msgspec.msgpack.encode(
             {
                 "role": role,
@@ -189,7 +183,7 @@ class Actor:
         self._exit(error)
 
     def _exit(self, error: BaseException) -> None:
-        """Exit the process: memory may be wrong now, and its successor reads what is durable."""
+        """Exit the process: its memory may be inconsistent, but the durable state is not."""
         try:
             self._log_failure(f"{type(error).__name__}: {error}", error)
         finally:

@@ -38,12 +38,7 @@ def shape_of(saga: Saga) -> Shape:
 
 
 class FieldCheck:
-    """Finds the fields of an input that would be lost on the way to the deployment.
-
-    Args:
-        saga: as this process has it.
-        theirs: shape of the input in the deployment.
-    """
+    """Finds input fields that would be lost on the way to a deployment whose shape is `theirs`."""
 
     def __init__(self, saga: Saga, theirs: Shape) -> None:
         self._saga, self._ours, self._theirs = saga, shape_of(saga), theirs
@@ -52,11 +47,7 @@ class FieldCheck:
         return bool(self._ours and self._theirs) and self._ours != self._theirs
 
     def check(self, data: BaseModel | Mapping[str, Any]) -> None:
-        """Refuse an input with a field that one side would drop.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field and what to do.
-        """
+        """Raise E_INVALID_INPUT if one side would drop a field of the input."""
         # Validation names an input that contains itself
         with suppress(RecursionError):
             self._check(data, (), self._ours[_ROOT][_ROOT], self._theirs[_ROOT][_ROOT])

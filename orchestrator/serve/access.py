@@ -26,17 +26,7 @@ _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 
 class HttpAccess:
-    """Checks requests before anything else is read of them.
-
-    Args:
-        token: the bearer token; None = none is needed.
-        allowed_hosts: without a token, host names of this server besides those of loopback; "*" =
-            any.
-        allowed_origins: web sites whose pages may call the API; "*" = any, with a token only.
-
-    Raises:
-        DefiniteError: E_CONFIG: the token is too short, or an origin cannot be used.
-    """
+    """Checks a request before anything else is read; see `create_app` for the arguments."""
 
     def __init__(
         self, token: str | None, allowed_hosts: Iterable[str], allowed_origins: Iterable[str] = ()
@@ -78,14 +68,14 @@ class HttpAccess:
             )
 
     def _check_origin(self, request: Request) -> None:
-        """Refuse what a web site sends by a browser of this machine."""
+        """Refuse requests that a web site sends through a browser on this machine."""
         host = request.headers.get("host", "")
         # DNS rebinding: the site's own name leads here
         if not self._any_host and not self._is_own(host):
             raise RequestError(
                 WRONG_HOST,
                 ErrorCode.UNAUTHORIZED,
-                "this server does not have that host name, and no token: use its address, or "
+                "this server has no token and does not know that host name: use its address, or "
                 "allow the name if it is its own",
                 "Host",
             )
@@ -117,11 +107,7 @@ def _checked_origin(origin: str, *, has_token: bool) -> str:
 
 
 def prefix_middleware(prefix: str) -> list[Middleware]:
-    """The middleware for a prefix such as `/shop`; none for "".
-
-    Raises:
-        DefiniteError: E_CONFIG: it is not a path.
-    """
+    """The middleware for a prefix such as `/shop`; raises E_CONFIG if it is not a path."""
     path = prefix.removesuffix("/")
     if path and not _PREFIX.fullmatch(path):
         raise DefiniteError(

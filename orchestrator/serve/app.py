@@ -192,7 +192,7 @@ class HttpApi:
         self.app.state.webhook_sockets = webhooks.sockets_max if webhooks else 0
 
     def end_waits(self) -> None:
-        """Answer all requests that wait for an outcome, since the server is about to end."""
+        """Answer all requests that wait for an outcome, since the server is shutting down."""
         self._ending = True
         for wait in self._waits:
             if not wait.expired():
@@ -219,7 +219,7 @@ class HttpApi:
                 return problem(
                     HTTPStatus.INTERNAL_SERVER_ERROR,
                     "",
-                    "a bug in the HTTP API or in the app: the server's log has it; repeat a submit "
+                    "internal error in the API or the app: see the server's log; retry a submit "
                     "with the same key",
                 )
 
@@ -263,25 +263,17 @@ class HttpApi:
     async def _cancel(self, request: Request) -> Response:
         identity, wait_s = _identity_of(request), wait_of(request, WAIT_S)
         handle = self._client.cancel(**identity)
-        # Not given up where it is still open: the client goes on asking for the end
+        # The client keeps sending the cancel after this request has returned OPEN
         found = await self._outcome(handle, wait_s, partial(_find, identity), gives_up=False)
         return self._answer(request, found, HTTPStatus.OK)
 
     async def _outcome(
         self, handle: Handle, wait_s: float, find: Find, *, saga: str = "", gives_up: bool = True
     ) -> Transaction:
-        """Wait for the outcome; the transaction is OPEN if it has begun and there is none in time.
+        """Wait for the outcome; after `wait_s`, return OPEN as soon as `find` sees it in the log.
 
-        Args:
-            handle: of the request to the deployment.
-            wait_s: how long to wait for it.
-            find: finds the transaction in the log.
-            saga: its name, if the request has it.
-            gives_up: whether that request ends with the wait.
-
-        Raises:
-            DefiniteError: only if the handle raises it.
-            IndefiniteError: E_UNREACHABLE: the deployment or its log does not answer.
+        With `gives_up`, the client then stops sending the request. Only the handle raises definite
+        errors; if the deployment or its log does not answer, the error is E_UNREACHABLE.
         """
         until_s = time.monotonic() + wait_s + ANSWER_S_MAX
         try:
@@ -303,7 +295,7 @@ class HttpApi:
                 self._client.abandon(handle)
         raise IndefiniteError(
             ErrorCode.UNREACHABLE,
-            "the deployment does not answer: the request may have been carried out, or not",
+            "the deployment does not answer: the request may or may not have been executed",
         )
 
     async def _document(self, outcome: Outcome, saga: str) -> Transaction:
@@ -335,7 +327,7 @@ class HttpApi:
                 self._next_warning_s = now_s + ANSWER_S_MAX
                 logging.getLogger("raytx").warning("the log cannot be read: %s", redact(str(error)))
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, "the transaction log cannot be read now: ask again"
+                ErrorCode.UNREACHABLE, "the transaction log cannot be read now: retry later"
             ) from None
 
     def _answer(self, request: Request, found: Transaction, status: int) -> Response:
@@ -361,7 +353,7 @@ def _input_of(saga: Saga, body: bytes) -> Any:
 
 
 def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
-    """Add to the refusal of a submit which part of the request is wrong."""
+    """Add the offending header or field to the error of a refused submit."""
     if error.code == ErrorCode.INVALID_KEY:
         return RequestError(HTTPStatus.BAD_REQUEST, error.code, error.message, KEY_HEADER)
     if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
@@ -401,7 +393,7 @@ def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | No
 
 
 def _identity_of(request: Request) -> dict[str, str]:
-    """What the request names: an id in the path, or the parameter `key`."""
+    """The transaction's id from the path, or else its key from the query string."""
     if "transaction" in request.path_params:
         return {"transaction": request.path_params["transaction"]}
     return {"key": key_in_url(request)}
@@ -412,6 +404,6 @@ async def _no_such_address(_: Request, error: Exception) -> Response:
     return problem(
         error.status_code,
         "",
-        "the HTTP API does not have this address, or not with this method: see /docs",
+        "the HTTP API has no route for this path and method: see /docs",
         headers=error.headers,
     )

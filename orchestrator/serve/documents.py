@@ -73,26 +73,24 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     results: Annotated[
         dict[str, Any] | None,
         Meta(
-            description="Of a commit: what each step that prepared returned, by its name; null if "
+            description="After a commit: the result of each prepared step, by name; null if "
             "all results are missing."
         ),
     ] = {}
     results_missing: Annotated[
-        bool, Meta(description="Of a commit: the result of at least one step is unavailable.")
+        bool, Meta(description="After a commit: the result of at least one step is unavailable.")
     ] = False
     code: Annotated[
-        str, Meta(description="Of an abort: the service's code, or one of raytx (E_...).")
+        str, Meta(description="After an abort: the service's code, or one of raytx (E_...).")
     ] = ""
-    message: Annotated[str, Meta(description="Of an abort: the reason, for people.")] = ""
-    service: Annotated[str, Meta(description="Where it was aborted, if a step was the reason.")] = (
-        ""
-    )
+    message: Annotated[str, Meta(description="After an abort: the reason, for people.")] = ""
+    service: Annotated[str, Meta(description="The service whose step caused the abort.")] = ""
     step: str = ""
     attempts: int = 0
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """What a webhook gets when a transaction has its outcome."""
+    """The body of a webhook, sent when a transaction has its outcome."""
 
     type: Literal["transaction.committed", "transaction.aborted"]
     timestamp: Annotated[str, Meta(description="When it was decided (ISO 8601, UTC).")]
@@ -101,7 +99,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Why a request was not carried out (RFC 9457)."""
+    """The reason why a request failed (RFC 9457)."""
 
     title: Annotated[str, Meta(description="The HTTP status in words.")]
     status: int
@@ -119,10 +117,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def as_document(outcome: Outcome, app: App | None = None, saga: str = "") -> Transaction:
     """The document of an outcome, without file names or source lines of the server.
 
-    Args:
-        outcome: of the transaction.
-        app: its models define the JSON form of the results; without it they stay plain data.
-        saga: name of the transaction's saga, if it is known.
+    Results take the JSON form of the app's models; without an app they stay plain data.
     """
     message = outcome.message
     if reveals_server(outcome.code, message):
@@ -166,14 +161,7 @@ _ENCODER = msgspec.json.Encoder(enc_hook=_as_text)
 
 
 class RequestError(DefiniteError):
-    """A request that is not carried out, with the status of the answer.
-
-    Args:
-        status: of the answer.
-        code: one of `ErrorCode`.
-        message: what is wrong and what to do.
-        field: the header, parameter or member of the body that is wrong.
-    """
+    """A refused request, with its HTTP status and the header, parameter or field at fault."""
 
     def __init__(self, status: int, code: str, message: str, field: str = "") -> None:
         super().__init__(code, message)

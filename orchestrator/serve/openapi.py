@@ -33,7 +33,7 @@ _SCHEMAS: Final = "#/components/schemas/"
 # Before the names of our own schemas, so that an app's model may have the same name
 _OWN: Final = "raytx."
 _INTRODUCTION: Final = (
-    "Transactions across services: all steps of one are committed, or none is. Repeat a request "
+    "Transactions across services: all steps of one are committed, or none is. Retry a request "
     f"that had no answer with the same {KEY_HEADER}: it joins the first one."
 )
 
@@ -116,14 +116,14 @@ def _submit(saga: Saga, schema: Json) -> Json:
     key = _parameter(
         KEY_HEADER,
         "header",
-        f"Names what is to happen, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
+        f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
         "transaction.",
         type="string",
     )
     deadline = _parameter(
         "deadline_ms",
         "query",
-        f"Time until the decision; {saga.deadline_ms} without it.",
+        f"Time until the decision; {saga.deadline_ms} by default.",
         type="integer",
         minimum=1,
         maximum=DEADLINE_MS_MAX,
@@ -131,16 +131,16 @@ def _submit(saga: Saga, schema: Json) -> Json:
     operation = _operation(f"Submit {saga.name}", [key, deadline], WAIT_S)
     answers = {
         "201": "Committed.",
-        "200": "Aborted: nothing has happened, and the member code says why.",
-        "202": "Begun, and not decided yet: it goes on. Look it up at Location.",
+        "200": "Aborted: nothing has changed, and `code` says why.",
+        "202": "Started but not decided yet. Look it up at Location.",
     }
     operation["responses"] = {
         status: _response(text, "Transaction") for status, text in answers.items()
     } | {
         "409": _response("The key belongs to another input or saga.", "Problem"),
-        "422": _response("The input is wrong; the member field says where.", "Problem"),
-        "429": _response("Overloaded: repeat it after Retry-After seconds.", "Problem"),
-        "503": _response("Not available now: repeat it after Retry-After seconds.", "Problem"),
+        "422": _response("The input is wrong; `field` says where.", "Problem"),
+        "429": _response("Overloaded: retry after Retry-After seconds.", "Problem"),
+        "503": _response("Unavailable: retry after Retry-After seconds.", "Problem"),
         "default": _response("Any other refusal.", "Problem"),
     }
     content: Json = {"schema": schema}
@@ -156,7 +156,7 @@ def _operation(summary: str, parameters: list[Json], wait_s: int, description: s
     wait = _parameter(
         "wait",
         "query",
-        f"How many seconds to wait for the outcome, at most {WAIT_S_MAX}; {wait_s} without it. The "
+        f"How many seconds to wait for the outcome, at most {WAIT_S_MAX}; {wait_s} by default. The "
         "header Prefer: wait=SECONDS does the same.",
         type="integer",
         minimum=0,
@@ -177,8 +177,8 @@ def _operation(summary: str, parameters: list[Json], wait_s: int, description: s
 def _webhook() -> Json:
     return {
         "summary": "Sent to the configured URL when a transaction has its outcome",
-        "description": "Signed as Standard Webhooks describes, and repeated until the answer is a "
-        "2xx. A repeat has the same webhook-id; a different outcome has another.",
+        "description": "Signed as Standard Webhooks describes, and retried until the answer is a "
+        "2xx. A retry has the same webhook-id; a different outcome has another.",
         "parameters": [],
         "requestBody": {
             "required": True,

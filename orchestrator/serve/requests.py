@@ -1,4 +1,4 @@
-"""Reads a request: its idempotency key, how long it waits, and its JSON body."""
+"""Reads a request's idempotency key, wait and JSON body; invalid ones raise `RequestError`."""
 
 from __future__ import annotations
 
@@ -33,31 +33,24 @@ _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
 def key_of(request: Request) -> str:
-    """The idempotency key: text as it is, or in double quotes as structured headers write it.
-
-    Raises:
-        RequestError: E_INVALID_KEY: there is none, several, or one that is not UTF-8.
-    """
+    """The idempotency key: plain text, or in double quotes as structured headers write it."""
     given = request.headers.getlist(KEY_HEADER)
     if len(given) != 1:
-        what = "is missing" if not given else "is there several times"
+        what = "is missing" if not given else "appears more than once"
         raise RequestError(
             HTTPStatus.BAD_REQUEST,
             ErrorCode.INVALID_KEY,
-            f"the header {KEY_HEADER} {what}: send one text that names what you want to happen, "
-            "such as the order's number, and the same one if you repeat the request",
+            f"the header {KEY_HEADER} {what}: send one key that identifies the transaction, "
+            "such as the order's number, and reuse it when you retry",
             KEY_HEADER,
         )
     return _key(given[0].encode("latin-1"), KEY_HEADER)
 
 
 def key_in_url(request: Request) -> str:
-    """The parameter `key`: the percent-encoded value of the header, which names the same key.
+    """The parameter `key`, which is the percent-encoded value of the header.
 
     A spelling that clients use for different keys is refused, since a cancel must not guess.
-
-    Raises:
-        RequestError: E_INVALID_KEY.
     """
     pairs = [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
     given = [value for name, _, value in pairs if name == b"key"]
@@ -78,11 +71,7 @@ def key_in_url(request: Request) -> str:
 
 
 def wait_of(request: Request, default_s: float) -> float:
-    """How long the request waits for the outcome, s: `?wait=`, or the header `Prefer`.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: the parameter is not a number.
-    """
+    """How many seconds to wait for the outcome, from `?wait=` or the header `Prefer`."""
     given = request.query_params.get("wait")
     if given is not None:
         return min(_whole_number("wait", given), WAIT_S_MAX)

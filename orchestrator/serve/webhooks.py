@@ -1,10 +1,10 @@
 """Sends the outcome of every transaction to the URLs that the operator has configured.
 
-The outcomes are read from the transaction log, so none is lost when this process ends.
-The place's note `webhooks.json` has how far they were read, and which ones wait for a 2xx.
+Outcomes are read from the transaction log, so none is lost when this process exits. The note
+`webhooks.json` records how far the log was read, and which outcomes still await a 2xx.
 
-Every limit applies per saga, so a receiver that hangs or a service that is down delays no other
-saga. A saga with too many undelivered outcomes stays behind in the log and catches up later.
+Every limit applies per saga, so a hung receiver or an unavailable service delays no other saga. A
+saga with too many undelivered outcomes falls behind in the log and catches up later.
 """
 
 from __future__ import annotations
@@ -65,16 +65,11 @@ _LOGGER = logging.getLogger("raytx")
 
 
 class WebhookState(msgspec.Struct, frozen=True):
-    """`webhooks.json`.
+    """The content of `webhooks.json`.
 
-    Attributes:
-        schema: of this file.
-        log: uuid of the transaction log.
-        sequence: the last record of the log that was read.
-        waiting: transactions among those read whose outcome has not been accepted.
-        history: in which that record has its sequence; see `Position`.
-        behind: for each saga whose outcomes were not read as far as `sequence`, the last record
-            that was read for it.
+    `log` is the log's uuid, and `history` and `sequence` are the `Position` of the last record
+    read. `waiting` lists the transactions whose outcome was read but not accepted. `behind` has the
+    last record read for each saga that has fallen behind `sequence`.
     """
 
     schema: int
@@ -91,16 +86,10 @@ class _Delivery(NamedTuple):
 
 
 class Webhooks:
-    """Sends outcomes while it is entered, `async with`; one process of a machine does so.
+    """Sends outcomes within `async with`; one process per machine does so.
 
-    Args:
-        client: of the deployment.
-        urls: by the saga's name; "*" = of all other sagas. A user and password in a URL are sent
-            as Basic authentication.
-        secret: signs the messages, see `Signer`.
-
-    Raises:
-        DefiniteError: E_CONFIG: a URL, the secret or the proxy cannot be used; E_UNKNOWN_SAGA.
+    `urls` are by saga name, with "*" for all others. An unusable URL, secret or proxy raises
+    E_CONFIG.
     """
 
     def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
@@ -137,7 +126,7 @@ class Webhooks:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """End; what was not accepted is sent after the next start."""
+        """Stop; outcomes that were not accepted are sent after the next start."""
         self._running.cancel()
         with suppress(asyncio.CancelledError):
             await self._running
@@ -175,8 +164,8 @@ class Webhooks:
                 if (state := self._state()) != written:
                     await asyncio.to_thread(self._save, state)
                     written = state
-            except Exception as error:  # noqa: BLE001 - whatever it was, it is tried again
-                _LOGGER.warning("webhooks wait: %s", describe_failure(error))
+            except Exception as error:  # noqa: BLE001 - every failure is retried
+                _LOGGER.warning("webhooks are paused after an error: %s", describe_failure(error))
                 await asyncio.sleep(TROUBLE_S)
             await asyncio.sleep(POLL_S)
 
@@ -186,7 +175,7 @@ class Webhooks:
         return WebhookState(STATE_SCHEMA, self._log, sequence, waiting, history, self._behind)
 
     def _load(self) -> None:
-        """Read how far outcomes were sent; without a note, begin with what is decided from now."""
+        """Read the stored position; without one, start at the end of the log."""
         stored = msgspec.convert(self._place.read_note(WEBHOOKS), WebhookState | None)
         with closing(LogReader(self._place.read_log())) as log:
             self._position = log.end
@@ -201,13 +190,9 @@ class Webhooks:
     def _read(
         self, waiting: Counter[str]
     ) -> tuple[Position, dict[str, int], list[TransactionSummary]]:
-        """Read the decisions for which there is room.
+        """Read the decisions that have room, given the number of undelivered outcomes by saga.
 
-        Args:
-            waiting: the number of undelivered outcomes by saga.
-
-        Returns:
-            How far the log was read, the sagas that are behind that, and the transactions.
+        Returns the new position, the sagas that are behind it, and the transactions.
         """
         with closing(LogReader(self._place.read_log())) as log:
             history, head = log.resume(self._position)
@@ -258,10 +243,10 @@ class Webhooks:
                 outcome = await self._client.lookup(transaction=found.transaction)
                 body = _body(self._client.deployment.app, found, outcome)
                 problem = await receiver.post(found.saga, _id_of(outcome), body)
-            except Exception as error:  # noqa: BLE001 - whatever it was, it is tried again
+            except Exception as error:  # noqa: BLE001 - every failure is retried
                 if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
                     _LOGGER.error(  # noqa: TRY400 - no traceback needed
-                        "webhook of %s is given up: the log has forgotten it", found.transaction
+                        "webhook of %s is dropped: the log has purged it", found.transaction
                     )
                     break
                 problem = error.message if isinstance(error, RaytxError) else type(error).__name__
@@ -285,7 +270,7 @@ class _Receiver:
         self._paused_until_s = -math.inf
 
     async def post(self, saga: str, identity: str, body: bytes) -> str:
-        """Send once; returns what is wrong, "" if it was accepted."""
+        """Send once; return the problem, or "" if the receiver accepted it."""
         now_s = asyncio.get_running_loop().time
         async with self._turns[saga]:
             # Another answer may extend the pause

@@ -175,7 +175,7 @@ def _overrides_validate(model: type[BaseModel]) -> bool:
 
 @cache
 def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """Like `encoded_reader`, for data that was accepted before: nothing is compared with today.
+    """Like `encoded_reader`, for data that was accepted before, so without checks of the clock.
 
     A date that had to be in the future then may be in the past now.
     """
@@ -189,14 +189,8 @@ def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 class ModelCodec:
     """Encodes instances of a model, and checks that they can be read back.
 
-    Attributes:
-        model: the model.
-        read: its `stored_reader`.
-        nested: the models that it contains.
-        alters: whether a value may be read back as another one, because of a validator or because
-            several types fit.
-        open: whether a field accepts several types, so that plain data does not show which type a
-            value had.
+    `alters` says that a validator or a union may turn a value into another one when it is read.
+    `open` says that a field accepts several types, so plain data does not show a value's type.
     """
 
     model: type[BaseModel]
@@ -206,14 +200,9 @@ class ModelCodec:
     open: bool
 
     def encode(self, value: BaseModel) -> tuple[bytes, BaseModel]:
-        """Encode an instance and read it back.
+        """Return an instance's bytes and the instance read back from them.
 
-        Returns:
-            The bytes, and the instance that is read from them.
-
-        Raises:
-            ValueError: it cannot be stored, or not read back as it was; the message names the
-                field.
+        Raises ValueError, naming the field, if it cannot be stored or comes back changed.
         """
         try:
             payload = encode_plain(value)
@@ -258,7 +247,7 @@ def codec_of(model: type[BaseModel]) -> ModelCodec:
 
 
 def check_unchanged(value: BaseModel, back: BaseModel) -> None:
-    """Refuse a value that was read back as another one."""
+    """Raise ValueError if a value came back changed, as a subclass does without its own fields."""
     was, read = (
         one.model_dump(mode="python", by_alias=False, serialize_as_any=True, warnings=False)
         for one in (value, back)
@@ -437,7 +426,7 @@ def _has(model: type[BaseModel], *types: str) -> bool:
 
 
 def _in_order(value: Any) -> Any:
-    """Convert sets to lists whose order is the same in every process, so that repeats are equal."""
+    """Convert sets to lists with the same order in every process, so that retries are equal."""
     if isinstance(value, dict):
         return {key: _in_order(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -482,7 +471,7 @@ def _validator(schema: Any) -> SchemaValidator:
 
 
 def _timeless(schema: Any) -> Any:
-    """A core schema of pydantic without the rules that compare with the present."""
+    """Copy a core schema without the rules that compare with the current time."""
     if isinstance(schema, dict):
         return {
             key: part if key in _NO_SCHEMAS and _is_node(schema) else _timeless(part)
@@ -662,7 +651,7 @@ def _aliases(alias: Any) -> set[str]:
 
 
 def _difference(one: Any, other: Any, where: str) -> str:
-    """The first place where plain data differs; "" if it is equal."""
+    """The path of the first difference between two plain values; "" if they are equal."""
     if isinstance(one, dict) and isinstance(other, dict):
         keys = [*one, *(key for key in other if key not in one)]
         pairs = [(f"{where}.{key}", one.get(key, _ABSENT), other.get(key, _ABSENT)) for key in keys]

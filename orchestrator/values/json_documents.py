@@ -57,14 +57,7 @@ class Document(NamedTuple):
 
 
 def read_documents(stream: IO[bytes]) -> Iterator[Document]:
-    """Yield the documents of a file one by one; each element of a list is a document.
-
-    Args:
-        stream: UTF-8, UTF-16 or UTF-32, with or without a byte-order mark.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming line and member.
-    """
+    """Yield the documents of a file in UTF-8, -16 or -32; each element of a list is a document."""
     text = _Text(stream)
     while first := text.next():
         if first == "[":
@@ -78,11 +71,7 @@ def read_documents(stream: IO[bytes]) -> Iterator[Document]:
 
 
 def read_document(data: bytes) -> Any:
-    """Read a text that is one document.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, naming line and member.
-    """
+    """Parse exactly one document; like `read_documents`, it raises E_INVALID_INPUT."""
     text = _Text(io.BytesIO(data))
     if not text.next():
         raise _invalid_json(text.line, "there is no JSON")
@@ -93,29 +82,18 @@ def read_document(data: bytes) -> Any:
 
 
 def read_model(model: type[BaseModel], document: Any) -> BaseModel:
-    """Read a parsed document into a model; `Decimal` and `int` fields get every digit.
-
-    Raises:
-        ValidationError: the document does not fit the model, or has a number that cannot be kept.
-    """
+    """Validate a parsed document as a model; `Decimal` and `int` fields get every digit."""
     return input_reader(model)(exact_input(model, document))
 
 
 def exact_input(
     model: type[BaseModel], document: Any, read: Callable[[Any], BaseModel] | None = None
 ) -> Any:
-    """Convert a parsed document to data from which the model's reader loses no digit.
+    """Convert a parsed document to data from which `read` (or `input_reader`) loses no digit.
 
     A `float` field rounds, as its type says. An untyped field gets a float if that keeps the value.
-
-    Args:
-        model: that the data is for.
-        document: as the parser returned it.
-        read: the reader, if it is not `input_reader(model)`.
-
-    Raises:
-        ValidationError: a number cannot be kept, or a large document does not fit the model. Other
-            errors may be left to the reader.
+    Raises ValidationError if a number cannot be kept or a large document is invalid; other errors
+    may be left to the reader.
     """
     is_large = any(islice(parts_of(document), _PARTS_LARGE, None))
     has_numbers = has_exact_numbers(document)
@@ -154,15 +132,8 @@ def with_shortest_numbers(data: Any) -> Any:
 def json_form(value: BaseModel, *, reveal_secrets: bool = False) -> Any:
     """Return a model as JSON data, with its aliases, JSON serializers and `ser_json_*` settings.
 
-    Sets are sorted, so that equal models give equal JSON in every process.
-
-    Args:
-        value: a request or a result.
-        reveal_secrets: whether `SecretStr` and `SecretBytes` give their content, for a recipient
-            that needs it. By default they are redacted.
-
-    Raises:
-        ValueError: a value has no JSON form.
+    Sets are sorted, so equal models give equal JSON in every process. Secrets are redacted unless
+    `reveal_secrets` is set. Raises ValueError if a value has no JSON form.
     """
     source = value.model_dump(by_alias=True, warnings=False)
     return _merged(_dumped(value), source, _revealed if reveal_secrets else _hidden)

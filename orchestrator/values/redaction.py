@@ -45,15 +45,11 @@ _CARD = re.compile(
 
 
 def redact(value: Any, key: str = "", levels: int = NESTING_MAX) -> Any:
-    """Copy plain data without its secrets, for people to see.
+    """Copy plain data without its secrets, for display.
 
     Secrets are `SecretStr` and `SecretBytes`, the values of secret keys, card tokens (`tok_...`)
-    and card numbers. Control characters are escaped, except new lines and tabs.
-
-    Args:
-        value: plain data.
-        key: its key in the map that it comes from.
-        levels: how many levels of lists and maps are copied; deeper ones are left out.
+    and card numbers. Control characters are escaped, except newlines and tabs. `key` is the value's
+    key in its parent map. Lists and maps deeper than `levels` are left out.
     """
     if isinstance(value, Secret) or (key and is_secret_name(key) and value not in ("", None)):
         return REDACTED

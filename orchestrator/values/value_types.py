@@ -57,11 +57,7 @@ _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 
 
 def encode_secret(value: Any) -> Ext:
-    """Make the msgpack extension of a secret; a hook for encoders.
-
-    Raises:
-        TypeError: the value is not a secret, and msgpack has no type for it.
-    """
+    """Make the msgpack extension of a secret; raises TypeError for any other value."""
     if isinstance(value, SecretStr):
         return Ext(_TEXT, value.get_secret_value().encode())
     if isinstance(value, SecretBytes):
@@ -91,12 +87,7 @@ def may_contain_bytes(packed: bytes) -> bool:
 
 
 def with_extensions(value: Any) -> Any:
-    """Convert a value for msgpack: types that it lacks become extensions.
-
-    Raises:
-        TypeError: the value has a type that cannot be read back; the message says what to write
-            instead.
-    """
+    """Convert types that msgpack lacks to extensions; raises TypeError if there is none for one."""
     kind = type(value)
     write = _WRITERS.get(kind)
     if write is not None:
@@ -113,11 +104,7 @@ def encode_with_types(value: Any) -> bytes:
 
 
 def read_extension(code: int, data: memoryview) -> Any:
-    """Read the value in a msgpack extension; a hook for decoders.
-
-    Raises:
-        ValueError: the extension is unknown.
-    """
+    """The decoders' hook for extensions; raises ValueError for an unknown one."""
     read = _READERS.get(code)
     if read is None:
         raise ValueError(f"msgpack extension {code} is not known")

@@ -70,7 +70,7 @@ def test_a_submit_with_a_wait_is_sent_when_a_full_client_has_room(client_of) -> 
     with pytest.raises(OverloadedError, match="1 requests of this client"):
         client.submit("open_books", BOOKS, key="hurried").outcome(0)
     patient = client.submit("open_books", BOOKS, key="patient", wait_ms=LONG_MS)
-    with pytest.raises(OverloadedError, match="as long as it was to wait"):
+    with pytest.raises(OverloadedError, match="still full after wait_ms"):
         client.submit("open_books", BOOKS, key="brief", wait_ms=1).outcome(20)
     assert not patient.done()
     client.abandon(slow)
@@ -83,10 +83,10 @@ def test_a_refusal_that_the_client_remembers_ends_only_a_submit_without_a_wait(c
     client = client_of(shard)
     with pytest.raises(OverloadedError, match="full"):
         client.submit("open_books", BOOKS, key="first").outcome(20)
-    with pytest.raises(OverloadedError, match="has said that it is full"):
+    with pytest.raises(OverloadedError, match="has reported that it is full"):
         client.submit("open_books", BOOKS, key="hurried").outcome(0)
     patient = client.submit("open_books", BOOKS, key="patient", wait_ms=LONG_MS)
-    with pytest.raises(OverloadedError, match="as long as it was to wait"):
+    with pytest.raises(OverloadedError, match="still full after wait_ms"):
         client.submit("open_books", BOOKS, key="brief", wait_ms=1).outcome(20)
     assert not patient.done()
     assert [one.key for one in shard.submits] == ["first"]
