@@ -54,6 +54,7 @@ from raytx.orchestrator.serve.requests import (
     wait_of,
 )
 from raytx.orchestrator.serve.webhooks import Webhooks
+from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import describe, field_name, input_reader
@@ -122,11 +123,11 @@ def ray_serve_app(
 ) -> Any:
     """Make the HTTP API a Ray Serve application, for `serve.run` or `serve run`.
 
-    Every replica connects to the deployment on the data directory, so it must run on a machine that
-    has the directory.
+    Every replica connects to the deployment by itself. With a data directory, it must run on a
+    machine that has the directory.
 
     Args:
-        data: the data directory.
+        data: the data directory, or a PostgreSQL URL.
         app: import path of the app, where nothing runs or ran on the directory.
         token: as for `create_app`, like the next four.
         allowed_hosts: see there.
@@ -145,11 +146,13 @@ def ray_serve_app(
         raise DefiniteError(
             ErrorCode.CONFIG, f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
         ) from None
-    path, hosts, origins = str(named_directory(data)), list(allowed_hosts), list(allowed_origins)
+    # A replica may run on another machine, which lacks this machine's directory for a URL
+    location = str(data if is_url(data) else named_directory(data))
+    hosts, origins = list(allowed_hosts), list(allowed_origins)
 
     def build() -> ASGIApp:
         return create_app(
-            connect(path, app=app),
+            connect(location, app=app),
             token=token,
             allowed_hosts=hosts,
             webhooks=webhooks,

@@ -25,3 +25,17 @@ def test_a_replica_takes_many_requests_at_once(monkeypatch, given, expected):
     monkeypatch.setattr("ray.serve", serve, raising=False)
     ray_serve_app("shop-data", deployment=given)
     serve.deployment.assert_called_once_with(max_ongoing_requests=expected)
+
+
+@pytest.mark.parametrize("data", ["postgresql://shop@127.0.0.1/orders", "shop-data"])
+def test_a_replica_on_any_machine_finds_the_data(monkeypatch, tmp_path, data):
+    serve, connect = MagicMock(), MagicMock()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("ray.serve", serve, raising=False)
+    monkeypatch.setattr("raytx.orchestrator.serve.app.connect", connect)
+    monkeypatch.setattr("raytx.orchestrator.serve.app.create_app", MagicMock())
+    ray_serve_app(data)
+    (build,) = serve.ingress.call_args.args
+    build()
+    connect.assert_called_once_with(data if "://" in data else str(tmp_path / data), app=None)
