@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
-from raytx.orchestrator.client.client import _encoded, as_python
+from raytx.orchestrator.client.client import _Used, as_python
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 
@@ -48,7 +48,7 @@ AT = datetime.fromisoformat("2025-03-08T12:00:00.123456")
     ],
 )
 def test_numpy(data: dict[str, Any], plain: dict[str, Any]) -> None:
-    assert _encoded(SAGA, data) == SAGA.encode_input(plain)
+    assert _Used(SAGA, {}, None).encode(data) == SAGA.encode_input(plain)
 
 
 def test_pandas_by_what_its_values_are(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,4 +71,4 @@ def test_data_that_holds_itself_is_refused_as_before() -> None:
     endless += [endless, endless, np.int64(1)]
     for data in ({"more": endless}, {"count": "many"}):
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
-            _encoded(SAGA, data)
+            _Used(SAGA, {}, None).encode(data)
