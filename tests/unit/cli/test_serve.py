@@ -113,4 +113,4 @@ def test_what_is_missing_is_named(run, monkeypatch):
 def test_origins_and_path_prefix(run):
     result, served = run("--allow-origin", "https://shop.example", "--path-prefix", "/shop")
     assert (served["allowed_origins"], served["path_prefix"]) == (["https://shop.example"], "/shop")
-    assert "/shop  (Ctrl-C" in result.stdout
+    assert "/shop  (press Ctrl-C" in result.stdout
