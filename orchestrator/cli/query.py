@@ -1,4 +1,4 @@
-"""`raytx query`: ask a service for what is committed and held there."""
+"""`raytx query`: read a service's committed state and holds."""
 
 import json
 from typing import TYPE_CHECKING, Annotated, Any
@@ -28,7 +28,7 @@ def query(
     ] = 10.0,
     as_json: Json = False,
 ) -> None:
-    """Ask a service for what is committed and held there, and print its answer.
+    """Run a query at a service and print the answer.
 
     Example: raytx query payment balance '{"account": "13047"}'
     """
@@ -59,11 +59,6 @@ def _read_request(known: "Query", request: dict[str, Any]) -> Any:
 
 
 def _parse(text: str) -> Any:
-    """Read the request.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT: it is not a JSON object.
-    """
     try:
         found = read_document(text.encode(errors="surrogateescape"))
     except DefiniteError as error:

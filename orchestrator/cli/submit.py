@@ -43,8 +43,6 @@ from raytx.orchestrator.values.json_documents import (
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from types import TracebackType
-
     from rich.console import RenderableType
 
     from raytx.orchestrator.client.client import Client
@@ -85,7 +83,7 @@ def submit(
     data: Data = DATA_DEFAULT,
     saga: Annotated[
         str | None,
-        typer.Option(help="Saga of inputs that name none; by default the app's first one."),
+        typer.Option(help="Saga for inputs that name none; defaults to the app's first saga."),
     ] = None,
     timeout: Annotated[
         float | None,
@@ -126,13 +124,7 @@ def submit(
 def submit_all(
     client: Client, submissions: Iterable[Submission], timeout_s: float | None
 ) -> Iterator[dict[str, Any]]:
-    """Submit transactions, a limited number at a time, and yield their outcomes in order.
-
-    Args:
-        client: of the deployment.
-        submissions: any number of them.
-        timeout_s: how long to wait for each outcome; None = as long as it takes.
-    """
+    """Submit transactions, a limited number at a time, and yield their outcomes in order."""
     in_flight: deque[tuple[Submission, Handle | RaytxError]] = deque()
     for one in submissions:
         if len(in_flight) == IN_FLIGHT_MAX:
@@ -207,7 +199,7 @@ def _collect(
                 progress("submitting", done, count)
     except KeyboardInterrupt:
         why = "interrupted"
-    except Exception as error:  # noqa: BLE001 - submits have left, so no error is definite
+    except Exception as error:  # noqa: BLE001 - submits were sent, so no error is definite
         why = f"stopped by an error ({describe_failure(error)})"
     return count - done, why
 
@@ -215,11 +207,7 @@ def _collect(
 def _check(
     stream: IO[bytes], file: Path, client: Client, saga: str | None, progress: Progress
 ) -> int:
-    """Check the whole file, and return how many transactions it has.
-
-    Raises:
-        DefiniteError: naming file and line; nothing was submitted.
-    """
+    """Check the whole file and return its number of transactions; errors name file and line."""
     count = 0
     with _known_keys(client) as is_known:
         try:
@@ -256,7 +244,7 @@ def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
 
 @contextmanager
 def _open_twice(file: Path) -> Iterator[IO[bytes]]:
-    """Open a file so that it can be read twice: a pipe is copied first, a packed file unpacked."""
+    """Open a file so that it can be read twice; a pipe is copied, and an archive decompressed."""
     with ExitStack() as stack:
         try:
             source = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
@@ -312,19 +300,10 @@ def read_submissions(
     saga: str | None = None,
     is_known: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[Submission]:
-    """Yield the transactions of a file one by one; `read_documents` describes the file's form.
+    """Yield the checked transactions of a file; errors name the line.
 
-    An object is either `{saga, input, key?, deadline_ms?}` or the input alone.
-
-    Args:
-        stream: the file.
-        app: its sagas check the inputs.
-        saga: for inputs that name no saga; None = the app's first one.
-        is_known: whether the log has a transaction with this key. A new key that looks like
-            another one is refused.
-
-    Raises:
-        DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE, naming the line.
+    An object is either `{saga, input, key?, deadline_ms?}` or the input alone, which is for `saga`
+    or else the app's first saga. A key that looks like another one is refused unless it `is_known`.
     """
     default = saga or app.sagas[0].name
     for line, value in read_documents(stream):
@@ -338,7 +317,7 @@ def read_submissions(
 
 def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     if not isinstance(value, dict):
-        raise _wrong(f"expected an object, not {_kind(value)}")
+        raise _invalid_input(f"expected an object, not {_kind(value)}")
     if "input" not in value or not value.keys() <= set(MEMBERS):
         saga = app.saga(default)
         _check_bare_input(value, saga.input)
@@ -347,17 +326,19 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         try:
             found = Submission(line, **dict(_Envelope.model_validate({"saga": default} | value)))
         except ValidationError as error:
-            raise _wrong(describe(error)) from None
+            raise _invalid_input(describe(error)) from None
         saga = app.saga(found.saga)
     _check_names(found.input, saga)
     try:
         found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
         _check_input(saga, found.input)
     except ValidationError as error:
-        raise _wrong(f"{saga.name}: {_hint(error, found.input) or describe(error)}") from None
+        raise _invalid_input(
+            f"{saga.name}: {_hint(error, found.input) or describe(error)}"
+        ) from None
     except TypeError as error:
         # Of one of the app's validators; `Saga.encode_input` treats it the same way
-        raise _wrong(f"{saga.name}: TypeError: {error}") from None
+        raise _invalid_input(f"{saga.name}: TypeError: {error}") from None
     return found
 
 
@@ -379,7 +360,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     meant = {name: near for name in unknown if (near := _near(name, MEMBERS, _ratio_needed(model)))}
     for name, near in meant.items():
         if name != near:
-            raise _wrong(f'unknown member "{field_name([name])}": write {near}')
+            raise _invalid_input(f'unknown member "{field_name([name])}": write {near}')
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (
@@ -387,7 +368,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
             if other
             else 'the member "input" is missing'
         )
-        raise _wrong(f"{problem}: {_EXPECTED_FORM}")
+        raise _invalid_input(f"{problem}: {_EXPECTED_FORM}")
 
 
 def _check_names(data: dict[str, Any], saga: Saga) -> None:
@@ -398,7 +379,9 @@ def _check_names(data: dict[str, Any], saga: Saga) -> None:
     absent = {name for name in known if name not in data}
     for name in islice((name for name in data if name not in known), _COMPARED_MAX):
         if near := _near(name, absent, _ratio_needed(saga.input)):
-            raise _wrong(f'{saga.name}: unknown member "{field_name([name])}": write {near}')
+            raise _invalid_input(
+                f'{saga.name}: unknown member "{field_name([name])}": write {near}'
+            )
 
 
 def _hint(error: ValidationError, data: dict[str, Any]) -> str:
@@ -452,12 +435,12 @@ def _ratio_needed(model: type[BaseModel]) -> float:
 
 def _near(name: str, among: Iterable[str], ratio: float) -> str:
     """Return the name that was probably meant; "" where none is similar."""
-    plain = {_plain(one): one for one in among}
-    found = difflib.get_close_matches(_plain(name), plain, n=1, cutoff=ratio)
+    plain = {_letters(one): one for one in among}
+    found = difflib.get_close_matches(_letters(name), plain, n=1, cutoff=ratio)
     return plain[found[0]] if found else ""
 
 
-def _plain(name: str) -> str:
+def _letters(name: str) -> str:
     return "".join(filter(str.isalnum, name.casefold()))
 
 
@@ -487,18 +470,12 @@ def _kind(value: Any) -> str:
     return kinds.get(type(value), "a number")
 
 
-def _wrong(problem: str) -> DefiniteError:
+def _invalid_input(problem: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, problem)
 
 
 class Outcomes:
-    """Counts outcomes and keeps those to print, in memory that does not grow with the file.
-
-    A context manager.
-
-    Args:
-        keep_all: keep every outcome, in a temporary file, for `--json`.
-    """
+    """Counts and prints outcomes in bounded memory; `keep_all` spools them for `--json`."""
 
     def __init__(self, *, keep_all: bool) -> None:
         self._stack = ExitStack()
@@ -513,21 +490,14 @@ class Outcomes:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stack.close()
 
     @property
     def exit_code(self) -> int:
-        """The highest exit code of all outcomes."""
         return max(code for name, code in _EXIT_CODES.items() if self.counts[name])
 
     def add(self, outcome: dict[str, Any]) -> None:
-        """Add one outcome."""
         if self._kept is not None:
             self._kept.write(f"{', ' if any(self.counts.values()) else ''}{json.dumps(outcome)}")
         status = outcome["status"].lower()

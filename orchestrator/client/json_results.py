@@ -5,34 +5,24 @@ A client gets both as plain data, which has lost the aliases and JSON serializer
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from pydantic import BaseModel
+
+from raytx.actors.runtime.query import Query
 from raytx.actors.service import Service
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.values.codec import is_plain_in_json, stored_reader, to_plain
 from raytx.orchestrator.values.json_documents import json_form, redacted_form
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from pydantic import BaseModel
-
-    from raytx.actors.runtime.query import Query
-    from raytx.orchestrator.runtime.app import App
 
 
 def json_results(
     app: App, saga: str, results: Mapping[str, Any], *, redacted: bool = False
 ) -> dict[str, Any]:
-    """Convert the results of an outcome, by step name.
-
-    Args:
-        app: has the models.
-        saga: its name; "" if `needs_saga` is false.
-        results: plain data.
-        redacted: whether to hide everything that `redact` hides, for a terminal.
-    """
+    """Convert an outcome's results, by step name; `saga` may be "" unless `needs_saga`."""
     return {
         step: json_value(_result_models(app, saga, step), result, redacted=redacted)
         for step, result in results.items()
@@ -51,7 +41,7 @@ def needs_saga(app: App, steps: Iterable[str]) -> bool:
 def json_value(models: Iterable[type[BaseModel]], plain: Any, *, redacted: bool = False) -> Any:
     """Convert plain data with the first of the models that reads it back unchanged.
 
-    Data that fits none, because its model was edited since, stays plain: no member is lost.
+    If none does, because the model was edited since, the data stays plain so that no field is lost.
     """
     for model in models:
         if is_plain_in_json(model):
@@ -65,7 +55,6 @@ def json_value(models: Iterable[type[BaseModel]], plain: Any, *, redacted: bool 
 
 
 def query_of(app: App, service: str, name: str) -> Query | None:
-    """Return a query with its models; None if the app has no such query."""
     found = app.by_service.get(service)
     return found.bound_queries.get(name) if isinstance(found, Service) else None
 

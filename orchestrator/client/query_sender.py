@@ -4,10 +4,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,11 +29,8 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RaytxError,
 )
-from raytx.orchestrator.rpc.batching import BatchingClient, Channel, Port
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel
+from raytx.orchestrator.rpc.transport import ActorPort
 
 # Queries of one client without an answer
 WAITING_MAX = 10_000
@@ -48,14 +47,9 @@ class _Waiting(NamedTuple):
 
 
 class QuerySender:
-    """Repeats each query until it is answered or its time is over; callable from any thread.
+    """Retries each query until it is answered or times out; callable from any thread."""
 
-    Args:
-        loop: the client's event loop, on which the queries are sent.
-        port: makes the port of a service by its name.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, port: Callable[[str], Port]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, port: Callable[[str], ActorPort]) -> None:
         self._loop, self._port = loop, port
         self._numbers = itertools.count(1)
         self._waiting: dict[int, _Waiting] = {}
@@ -70,17 +64,7 @@ class QuerySender:
         self._problems: dict[str, str] = {}
 
     def ask(self, service: str, query: str, request: bytes, timeout_s: float) -> QueryHandle:
-        """Send a query.
-
-        Args:
-            service: name of the service.
-            query: name of the query.
-            request: encoded.
-            timeout_s: after this time the handle raises E_UNREACHABLE.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE: the client is closed.
-        """
+        """Send an encoded query; its handle raises E_UNREACHABLE after `timeout_s`."""
         handle, number = QueryHandle(), next(self._numbers)
         with self._lock:
             if self._failure:
@@ -92,14 +76,14 @@ class QuerySender:
                 self._queue.append(QueryRequest(number, query, request))
                 wake, self._woken = not self._woken, True
         if is_full:
-            text = f"{WAITING_MAX} queries of this client wait for an answer"
+            text = f"{WAITING_MAX} queries of this client are still unanswered"
             handle.settle(None, OverloadedError(text, RETRY_AFTER_MS))
         elif wake:
             self._loop.call_soon_threadsafe(self._flush)
         return handle
 
     def fail(self, text: str) -> None:
-        """Fail all queries that wait, and all new ones, since no answer will come."""
+        """Fail all pending and future queries."""
         with self._lock:
             self._failure = text
             waiting, self._waiting = self._waiting, {}
@@ -107,12 +91,11 @@ class QuerySender:
             one.handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        """In a forked process: fail the handles, whose answers go to the parent."""
         for one in list(self._waiting.values()):
             one.handle.leave_to_parent(error)
 
     async def close(self) -> None:
-        """End the calls that are under way, on the event loop."""
+        """Cancel the calls in flight; call it on the event loop."""
         for timer in self._timers.values():
             timer.cancel()
         for client in self._clients.values():
@@ -132,11 +115,10 @@ class QuerySender:
                 )
         for service, queries in by_service.items():
             if service not in self._clients:
-                self._clients[service] = self._make_client(service)
+                self._clients[service] = BatchingClient(
+                    self._port(service), _QueryChannel(self, service)
+                )
             self._clients[service].send(queries)
-
-    def _make_client(self, service: str) -> BatchingClient[QueryRequest, QueryReply]:
-        return BatchingClient(self._port(service), _QueryChannel(self, service))
 
     def _deliver(self, service: str, replies: list[QueryReply]) -> None:
         again: list[int] = []
@@ -169,8 +151,6 @@ class QuerySender:
 
 
 class _QueryChannel(Channel[QueryRequest, QueryReply]):
-    """A sender's queries to one service, and their replies."""
-
     key = _NUMBER
 
     def __init__(self, sender: QuerySender, service: str) -> None:

@@ -1,8 +1,8 @@
-"""The way into a deployment for programs that are not connected to its Ray cluster.
+"""The entry point for programs that are not connected to a deployment's Ray cluster.
 
-The supervisor listens on a socket whose address and token are in the deployment's record.
-The gateway tells clients where the actors listen, carries the few calls that cannot go to them
-directly, and knows which programs use an embedded deployment.
+The supervisor listens on a socket whose address and token are in the deployment's record. The
+gateway tells clients where the actors listen, forwards the few calls that cannot reach them
+directly, and tracks which programs use an embedded deployment.
 """
 
 from __future__ import annotations
@@ -10,19 +10,16 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.server import Endpoint, this_host
+from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.storage.place import Address
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 
 # Payloads that are too long for a connection between actors come this way
 FRAME_BYTES_MAX = 2**31 - 1
@@ -39,17 +36,12 @@ class Call(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Gateway:
-    """Serves clients in a thread of its own.
+    """Serves clients on its own thread.
 
-    A user is a client that has called `stay`, for as long as its connection is open.
-
-    Args:
-        transport: makes, on the gateway's event loop, the transport to the deployment's actors.
-        statuses: returns the status of every actor, within so many seconds.
-        scrape: returns the metrics that Ray's agents have, within so many seconds.
-        unused: called when the last user has left, or none has come at all; after that no other is
-            let in.
-        for_any_host: whether to listen on the node's address, instead of a Unix socket.
+    A user is a client that has called `stay` and is still connected. `unused` is called when the
+    last user leaves, or if none arrives; later users are refused. `statuses` and `scrape` take a
+    timeout in seconds. With `for_any_host` it listens on the node's address instead of a Unix
+    socket.
     """
 
     def __init__(
@@ -86,7 +78,6 @@ class Gateway:
         self.address: Address = asyncio.run_coroutine_threadsafe(self._open(), self._loop).result()
 
     def close(self) -> None:
-        """End all connections."""
         asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -109,12 +100,10 @@ class Gateway:
 
     async def _call(self, payload: bytes) -> bytes:
         call = _CALLS.decode(payload)
-        method = self._methods.get((call.actor, call.method))
-        if method is None:
-            method = self._methods[call.actor, call.method] = self._make_port(
-                call.actor, call.method
-            )
-        return await method.call(call.payload)
+        target = call.actor, call.method
+        if target not in self._methods:
+            self._methods[target] = self._make_port(*target)
+        return await self._methods[target].call(call.payload)
 
     async def _statuses(self, timeout_ms: int) -> bytes:
         return encode(await self._loop.run_in_executor(None, self._ask_statuses, timeout_ms / 1000))
@@ -125,7 +114,7 @@ class Gateway:
     async def _stay(self, pid: int) -> bytes:
         """Count a user until its connection ends; never answered."""
         if self._over:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "the deployment is about to end")
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "the deployment is shutting down")
         self._users[pid] += 1
         try:
             await self._loop.create_future()
@@ -135,10 +124,7 @@ class Gateway:
         return b""
 
     async def _leave(self, _pid: int) -> bytes:
-        """Return whether the deployment ends with this user, which then disconnects and waits.
-
-        If so, no other user is let in from now on.
-        """
+        """Return whether the deployment stops with this user; if so, refuse new users."""
         ends = self._unused is not None and self._users.total() <= 1
         if ends:
             self._end()

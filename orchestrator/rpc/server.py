@@ -1,4 +1,4 @@
-"""The listening side of socket connections: serves an actor's methods to processes Ray let in."""
+"""The listening side of socket connections: serves an actor's methods to authenticated peers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import socket
 import struct
 import uuid
 from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.framing import (
@@ -36,9 +37,6 @@ from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.storage.processes import boot_id
 from raytx.orchestrator.telemetry.event_log import log_event
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
 HANDSHAKE_S_MAX = 5.0
 # Connections without a handshake at one time
 UNAUTHENTICATED_MAX = 64
@@ -47,21 +45,14 @@ _CREDENTIALS = struct.Struct("3i")
 
 
 class Endpoint:
-    """Listens for one incarnation of an actor, from the first time that its address is asked for.
+    """Listens for one incarnation of an actor, starting when its address is first requested.
 
-    The address is given out through Ray, so Ray has let in every process that knows the token. Each
-    incarnation has a token of its own: a predecessor's opens nothing. Within a host the kernel also
-    reports which user's process connects.
+    The address and token are handed out through Ray, so only processes that Ray admitted can
+    connect. Each incarnation has its own token. Within a host, the peer's user is checked too.
 
-    Args:
-        methods: those that may be called, by name; each takes bytes or a number, and returns bytes.
-        node_ip: returns the address on which to listen for other hosts; Ray's by default.
-        frame_bytes_max: a longer request ends the connection, a longer answer is refused.
-
-    Attributes:
-        refused: how many connections were ended because of what came over them, by reason. The
-            actor's connections to others count here too.
-        unauthenticated: connections without a handshake so far.
+    Each of `methods` takes bytes or a number, and returns bytes. A request over `frame_bytes_max`
+    closes the connection, and a longer answer is refused. `refused` counts, by reason, the actor's
+    incoming and outgoing connections that were closed for a protocol violation.
     """
 
     def __init__(
@@ -76,17 +67,14 @@ class Endpoint:
         self.refused: Counter[str] = Counter()
         self.incarnation, self.token = uuid.uuid4().hex, secrets.token_bytes(32)
         self.unauthenticated, self.closed = 0, False
-        self._sessions: set[_Session] = set()
+        self.sessions: set[_Session] = set()
         # One for this host, one for others
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}
 
     async def address(self, host: str) -> bytes:
-        """Return where a process on a host can connect: msgpack of `Address`, to send through Ray.
+        """Return the encoded `Address` for a process whose `this_host()` is `host`.
 
         The address is empty if this process cannot listen now; calls then go through Ray.
-
-        Args:
-            host: what `this_host` returns there.
         """
         same_host = host == this_host()
         if same_host not in self._servers:
@@ -122,8 +110,8 @@ class Endpoint:
                 for _ in range(3):
                     await asyncio.sleep(0)
                 server.close()
-        while self._sessions:
-            for session in list(self._sessions):
+        while self.sessions:
+            for session in list(self.sessions):
                 session.end()
             # A connection closes in one of the event loop's next turns
             await asyncio.sleep(0)
@@ -140,14 +128,6 @@ class Endpoint:
                 message="the other side does not follow the protocol of this deployment",
             )
 
-    def add(self, session: _Session) -> None:
-        """Register a new connection."""
-        self._sessions.add(session)
-
-    def remove(self, session: _Session) -> None:
-        """Forget a connection that has ended."""
-        self._sessions.discard(session)
-
     @property
     def _path(self) -> str:
         # An abstract address, not a file: it ends with the process, and only its network namespace
@@ -162,8 +142,6 @@ class Endpoint:
 
 
 class _Session(asyncio.Protocol):
-    """One connection to an endpoint."""
-
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._buffer = FrameBuffer(HANDSHAKE_BYTES_MAX)
@@ -173,11 +151,10 @@ class _Session(asyncio.Protocol):
         self._handshake_timer: asyncio.TimerHandle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for a `Handshake`, but not for long."""
         # uvloop's transports do not inherit from asyncio's
         self._transport = cast("asyncio.Transport", transport)
         detect_lost_host(self._transport)
-        self._endpoint.add(self)
+        self._endpoint.sessions.add(self)
         self._endpoint.unauthenticated += 1
         self._handshake_timer = asyncio.get_running_loop().call_later(
             HANDSHAKE_S_MAX, self._refuse, "silent"
@@ -190,7 +167,6 @@ class _Session(asyncio.Protocol):
             self._refuse("stranger")
 
     def data_received(self, data: bytes) -> None:
-        """Handle the frames that are complete."""
         try:
             for body in self._buffer.feed(data):
                 if self._authenticated:
@@ -203,12 +179,11 @@ class _Session(asyncio.Protocol):
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the calls of this connection: their answers cannot be sent."""
         self._end_handshake()
-        self._endpoint.remove(self)
+        self._endpoint.sessions.discard(self)
         for call in self._calls:
             call.cancel()
 
     def end(self) -> None:
-        """Close the connection."""
         self._transport.abort()
 
     def _authenticate(self, body: bytes) -> None:
@@ -240,16 +215,15 @@ class _Session(asyncio.Protocol):
             response = Response(request.number, done=True, answer=await method(request.payload))
         except RaytxError as error:
             response = Response(request.number, done=False, answer=str(error).encode())
-        except Exception as error:  # noqa: BLE001 - the caller must hear of it, as closed Ray
+        except Exception as error:  # noqa: BLE001 - reported to the caller, as Ray would
             text = f"{type(error).__name__}: {error}"
             log_event("call_failed", level="ERROR", status=request.method, message=text)
             response = Response(request.number, done=False, answer=text.encode())
         if not self._transport.is_closing():
-            length = len(response.answer)
-            fits = length <= self._endpoint.frame_bytes_max - ENVELOPE_BYTES
-            self._transport.write(
-                frame(response if fits else _too_long_response(request.number, length))
-            )
+            if (size := len(response.answer)) > self._endpoint.frame_bytes_max - ENVELOPE_BYTES:
+                text = f"its answer of {size} bytes is too long for a frame: the retry uses Ray"
+                response = Response(request.number, done=False, answer=text.encode(), too_long=True)
+            self._transport.write(frame(response))
 
     def _refuse(self, reason: str) -> None:
         if not self._transport.is_closing():
@@ -257,16 +231,8 @@ class _Session(asyncio.Protocol):
             self._transport.abort()
 
 
-def _too_long_response(number: int, length: int) -> Response:
-    text = f"its answer of {length} bytes is too long for a frame: Ray carries the next one"
-    return Response(number, done=False, answer=text.encode(), too_long=True)
-
-
 def is_same_user(sock: socket.socket) -> bool:
-    """Return whether this user's process, or root's, is at the other end of a Unix socket.
-
-    The kernel reports nothing of TCP connections: they count as the same user's.
-    """
+    """Return whether a Unix socket's peer is this user or root; TCP peers cannot be checked."""
     if sock.family != socket.AF_UNIX:
         return True
     _, uid, _ = _CREDENTIALS.unpack(
@@ -277,10 +243,7 @@ def is_same_user(sock: socket.socket) -> bool:
 
 @lru_cache(maxsize=1)
 def this_host() -> str:
-    """Return what is equal for two processes that can meet on a Unix socket.
-
-    It names the boot and the network namespace.
-    """
+    """Identify the boot and network namespace, which processes must share to use a Unix socket."""
     return f"{boot_id()}/{Path('/proc/self/ns/net').stat().st_ino}"
 
 

@@ -1,8 +1,7 @@
-"""What the processes of a deployment ask each other, over any transport.
+"""The calls between the processes of a deployment, over a socket, Ray or the gateway.
 
-Nothing here knows whether a call goes over a socket, through Ray or by a gateway. A failed call
-means that its outcome is unknown, so every failure is an IndefiniteError and the caller sends
-again.
+The outcome of a failed call is unknown, so every call here raises IndefiniteError when it fails,
+and the caller retries.
 """
 
 from __future__ import annotations
@@ -47,12 +46,10 @@ _PAUSES = msgspec.msgpack.Decoder(Pauses)
 
 
 def shard_actor(index: int) -> str:
-    """Return the name of a shard's actor in its deployment's namespace."""
     return f"shard-{index}"
 
 
 def service_actor(name: str) -> str:
-    """Return the name of a service's actor in its deployment's namespace."""
     return f"service-{name}"
 
 
@@ -60,26 +57,16 @@ class ActorPort(Protocol):
     """One method of one actor: a `RayPort`, a `GatewayPort` or a `SocketPort`."""
 
     async def call(self, payload: Any) -> bytes:
-        """Call once.
-
-        Raises:
-            IndefiniteError: E_UNREACHABLE; the call may or may not have been executed.
-        """
+        """Call once; after an IndefiniteError the call may or may not have been executed."""
 
 
 class MakePort(Protocol):
     """Makes the ports of one event loop, as Ray-, Gateway- and SocketTransport do."""
 
-    def __call__(self, actor: str, method: str) -> ActorPort:
-        """Make the port of an actor's method.
-
-        Args:
-            actor: the actor's name.
-            method: the method's name.
-        """
+    def __call__(self, actor: str, method: str) -> ActorPort: ...
 
     def close(self) -> None:
-        """End all connections; the outcome of calls under way stays unknown."""
+        """Close all connections; the outcome of calls in flight stays unknown."""
 
 
 class RemoteLog:
@@ -95,59 +82,30 @@ class RemoteLog:
         self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
 
     async def append(self, request: AppendRequest) -> AppendReply:
-        """Append a batch.
-
-        Raises:
-            IndefiniteError: the records may or may not be durable; append the same batch again.
-        """
+        """Append a batch; after a failure it may be durable, so retry the same batch."""
         return _APPEND.decode(await self._append.call(encode(request)))
 
     async def take(self, request: TakeRequest) -> TakeReply:
-        """Take partitions.
-
-        Raises:
-            IndefiniteError: they may or may not be taken; take them again.
-        """
         return _TAKE.decode(await self._take.call(encode(request)))
 
     async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
-        """Return the transactions with these keys or ids, as far as the log has them.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return the transactions with these keys or ids, as far as the log has them."""
         return _STORED.decode(await self._load.call(encode(LoadRequest(keys, transactions))))
 
     async def due(self, request: DueRequest) -> list[DueSleeper]:
-        """Return the sleepers to wake.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return the sleepers to wake."""
         return _DUE.decode(await self._due.call(encode(request)))
 
     async def pauses(self, payload: bytes = b"") -> Pauses:
-        """Return what operators have paused.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return what operators have paused."""
         return _PAUSES.decode(await self._pauses.call(payload))
 
     async def waiting_for(self) -> str:
-        """Return why the log waits for its database; "" if it does not.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return why the log waits for its database; "" if it does not."""
         return (await self._waiting_for.call(b"")).decode()
 
     async def owner(self, partition: int) -> dict[str, Any]:
-        """Return who owns a partition: {shard, epoch, incarnation}.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Return who owns a partition: {shard, epoch, incarnation}."""
         found: dict[str, Any] = msgspec.msgpack.decode(await self._owner.call(partition))
         return found
 
@@ -165,14 +123,10 @@ class RemoteOwners:
         self._owners: dict[int, int] = {}
 
     async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
-        """Return what to do with rows that are prepared but undecided, and whose shard is silent.
+        """Ask the owning shards what to do with rows that are in doubt.
 
-        The log names the shard that owns each transaction now. One that does not answer delays the
-        others only up to `INQUIRE_S_MAX`; the service asks again later for what only that shard
-        knows.
-
-        Raises:
-            IndefiniteError: nobody answered.
+        A shard that does not answer delays the others by at most `INQUIRE_S_MAX`, and the service
+        asks again later. This raises only if no shard answers.
         """
         answers, silent = await self._ask(inquiries, self._shard_of)
         if silent and not answers:
@@ -200,11 +154,7 @@ class RemoteOwners:
         return msgspec.msgpack.decode(await self._position.call(b""), type=Position)
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
-        """Report to the log which database a service runs on; returns a reason for refusal, or "".
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+        """Register a service's database with the log; return the reason for a refusal, or ""."""
         payload = msgspec.msgpack.encode({"name": name, "uuid": uuid, "sequence": sequence})
         return (await self._register.call(payload)).decode()
 
@@ -251,12 +201,7 @@ class RemoteOwners:
 
 
 async def call_until_answered(call: Callable[[], Awaitable[T]], pause_s: float = RETRY_S) -> T:
-    """Repeat a call that may be repeated until it is answered.
-
-    Args:
-        call: starts one attempt.
-        pause_s: between two attempts.
-    """
+    """Retry an idempotent call until it is answered."""
     while True:
         try:
             return await call()
@@ -268,11 +213,8 @@ async def _answered(calls: Mapping[K, Awaitable[T]], silent: list[IndefiniteErro
     """Wait for all calls at once; return the answers by key, and add the errors to `silent`."""
     found = await asyncio.gather(*map(_attempt, calls.values()))
     silent.extend(answer for answer in found if isinstance(answer, IndefiniteError))
-    return {
-        key: answer
-        for key, answer in zip(calls, found, strict=True)
-        if not isinstance(answer, IndefiniteError)
-    }
+    pairs = zip(calls, found, strict=True)
+    return {key: answer for key, answer in pairs if not isinstance(answer, IndefiniteError)}
 
 
 async def _attempt(call: Awaitable[T]) -> T | IndefiniteError:

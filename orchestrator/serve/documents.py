@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
 from starlette.responses import Response
 
+from raytx.orchestrator.client.handle import Outcome
 from raytx.orchestrator.client.json_results import json_results
 from raytx.orchestrator.errors import (
     CATALOGUE,
@@ -20,14 +22,9 @@ from raytx.orchestrator.errors import (
     RefusedForNowError,
 )
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from raytx.orchestrator.values.value_types import Secret
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from raytx.orchestrator.client.handle import Outcome
-    from raytx.orchestrator.runtime.app import App
 
 OPEN: Final = "OPEN"
 COMMITTED: Final = "COMMITTED"
@@ -76,26 +73,24 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     results: Annotated[
         dict[str, Any] | None,
         Meta(
-            description="Of a commit: what each step that prepared returned, by its name; null if "
+            description="After a commit: the result of each prepared step, by name; null if "
             "all results are missing."
         ),
     ] = {}
     results_missing: Annotated[
-        bool, Meta(description="Of a commit: the result of at least one step is unavailable.")
+        bool, Meta(description="After a commit: the result of at least one step is unavailable.")
     ] = False
     code: Annotated[
-        str, Meta(description="Of an abort: the service's code, or one of raytx (E_...).")
+        str, Meta(description="After an abort: the service's code, or one of raytx (E_...).")
     ] = ""
-    message: Annotated[str, Meta(description="Of an abort: the reason, for people.")] = ""
-    service: Annotated[str, Meta(description="Where it was aborted, if a step was the reason.")] = (
-        ""
-    )
+    message: Annotated[str, Meta(description="After an abort: the reason, for people.")] = ""
+    service: Annotated[str, Meta(description="The service whose step caused the abort.")] = ""
     step: str = ""
     attempts: int = 0
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """What a webhook gets when a transaction has its outcome."""
+    """The body of a webhook, sent when a transaction has its outcome."""
 
     type: Literal["transaction.committed", "transaction.aborted"]
     timestamp: Annotated[str, Meta(description="When it was decided (ISO 8601, UTC).")]
@@ -104,7 +99,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Why a request was not carried out (RFC 9457)."""
+    """The reason why a request failed (RFC 9457)."""
 
     title: Annotated[str, Meta(description="The HTTP status in words.")]
     status: int
@@ -122,10 +117,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def as_document(outcome: Outcome, app: App | None = None, saga: str = "") -> Transaction:
     """The document of an outcome, without file names or source lines of the server.
 
-    Args:
-        outcome: of the transaction.
-        app: its models define the JSON form of the results; without it they stay plain data.
-        saga: name of the transaction's saga, if it is known.
+    Results take the JSON form of the app's models; without an app they stay plain data.
     """
     message = outcome.message
     if reveals_server(outcome.code, message):
@@ -161,22 +153,15 @@ def encode(document: msgspec.Struct) -> bytes:
     return _ENCODER.encode(document)
 
 
-def _plain(value: Any) -> Any:
+def _as_text(value: Any) -> Any:
     return REDACTED if isinstance(value, Secret) else str(value)
 
 
-_ENCODER = msgspec.json.Encoder(enc_hook=_plain)
+_ENCODER = msgspec.json.Encoder(enc_hook=_as_text)
 
 
 class RequestError(DefiniteError):
-    """A request that is not carried out, with the status of the answer.
-
-    Args:
-        status: of the answer.
-        code: one of `ErrorCode`.
-        message: what is wrong and what to do.
-        field: the header, parameter or member of the body that is wrong.
-    """
+    """A refused request, with its HTTP status and the header, parameter or field at fault."""
 
     def __init__(self, status: int, code: str, message: str, field: str = "") -> None:
         super().__init__(code, message)
@@ -184,7 +169,6 @@ class RequestError(DefiniteError):
 
 
 def answer_to(error: RaytxError) -> Response:
-    """The answer to a request that ended with an error."""
     field = _field_of(error)
     status = _status_of(error)
     retry_after_ms = 0
@@ -210,25 +194,11 @@ def answer_to(error: RaytxError) -> Response:
 
 
 def problem(
-    status: int,
-    code: str,
-    detail: str,
-    *,
-    field: str = "",
-    remedy: str = "",
-    retry_after_ms: int = 0,
-    headers: Mapping[str, str] | None = None,
+    status: int, code: str, detail: str, *, headers: Mapping[str, str] | None = None, **more: Any
 ) -> Response:
-    """An answer with a problem document."""
-    document = Problem(
-        title=HTTPStatus(status).phrase,
-        status=int(status),
-        code=str(code),
-        detail=detail,
-        field=field,
-        remedy=remedy,
-        retry_after_ms=retry_after_ms,
-    )
+    """A response with a problem document; `more` are its optional members."""
+    title = HTTPStatus(status).phrase
+    document = Problem(title=title, status=int(status), code=str(code), detail=detail, **more)
     return Response(encode(document), status, headers, "application/problem+json")
 
 

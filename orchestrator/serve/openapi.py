@@ -4,34 +4,28 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from pydantic import BaseModel
 from pydantic.errors import PydanticUserError
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 from pydantic_core import SchemaError, SchemaValidator
-from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse
+from pydantic_core.core_schema import StringSchema, WithDefaultSchema
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 
 from raytx.orchestrator.console.security import HEADERS
 from raytx.orchestrator.core.ids import KEY_BYTES_MAX
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.serve.documents import KEY_HEADER, Event, Problem, Transaction
 from raytx.orchestrator.serve.requests import WAIT_S, WAIT_S_MAX
 from raytx.orchestrator.user_code import fresh_context
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from pydantic import BaseModel
-    from pydantic_core.core_schema import StringSchema, WithDefaultSchema
-    from starlette.requests import Request
-    from starlette.responses import Response
-
-    from raytx.orchestrator.core.saga import Saga
 
 Json = dict[str, Any]
 VERSION: Final = "1"
@@ -39,31 +33,24 @@ _SCHEMAS: Final = "#/components/schemas/"
 # Before the names of our own schemas, so that an app's model may have the same name
 _OWN: Final = "raytx."
 _INTRODUCTION: Final = (
-    "Transactions across services: all steps of one are committed, or none is. Repeat a request "
+    "Transactions across services: all steps of one are committed, or none is. Retry a request "
     f"that had no answer with the same {KEY_HEADER}: it joins the first one."
 )
 
 
 class ApiPages:
-    """`/openapi.json`, and `/docs`, which shows it without a script.
-
-    Args:
-        sagas: the newest version of every saga, by name.
-    """
+    """`/openapi.json`, and `/docs`, which shows it without a script."""
 
     def __init__(self, sagas: Mapping[str, Saga]) -> None:
         self._sagas = sagas
 
     async def start(self, _: Request) -> Response:
-        """Lead from the root to the page."""
         return RedirectResponse("docs", 307)
 
     async def document(self, request: Request) -> Response:
-        """The OpenAPI document."""
         return JSONResponse(self._document | _servers(request))
 
     async def page(self, request: Request) -> Response:
-        """The page."""
         templates = Environment(
             loader=PackageLoader("raytx.orchestrator.serve"),
             autoescape=True,
@@ -103,23 +90,14 @@ def openapi_document(sagas: Mapping[str, Saga]) -> Json:
         f"/v1/sagas/{name}/transactions": {"post": _submit(saga, inputs[saga.input])}
         for name, saga in sagas.items()
     }
-    for path, parameters, what in (
+    for path, parameters, how in (
         ("/v1/transactions/{transaction}", by_id, "by id"),
         ("/v1/transactions", by_key, "by key"),
     ):
-        paths[path] = {"get": _operation(f"Look up a transaction {what}", parameters, 0)}
-    for path, parameters, what in (
-        ("/v1/transactions/{transaction}/cancel", by_id, "by id"),
-        ("/v1/transactions/cancel", by_key, "by key"),
-    ):
-        paths[path] = {
-            "post": _operation(
-                f"Cancel a transaction {what}",
-                parameters,
-                WAIT_S,
-                "The first decision wins: the answer says which it was.",
-            )
-        }
+        note = "The first decision wins; the response says which it was."
+        cancel = _operation(f"Cancel a transaction {how}", parameters, WAIT_S, note)
+        paths[path] = {"get": _operation(f"Look up a transaction {how}", parameters, 0)}
+        paths[f"{path}/cancel"] = {"post": cancel}
     return {
         "openapi": "3.1.0",
         "info": {"title": "raytx", "version": VERSION, "description": _INTRODUCTION},
@@ -138,14 +116,14 @@ def _submit(saga: Saga, schema: Json) -> Json:
     key = _parameter(
         KEY_HEADER,
         "header",
-        f"Names what is to happen, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
+        f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
         "transaction.",
         type="string",
     )
     deadline = _parameter(
         "deadline_ms",
         "query",
-        f"Time until the decision; {saga.deadline_ms} without it.",
+        f"Time until the decision; {saga.deadline_ms} by default.",
         type="integer",
         minimum=1,
         maximum=DEADLINE_MS_MAX,
@@ -153,16 +131,16 @@ def _submit(saga: Saga, schema: Json) -> Json:
     operation = _operation(f"Submit {saga.name}", [key, deadline], WAIT_S)
     answers = {
         "201": "Committed.",
-        "200": "Aborted: nothing has happened, and the member code says why.",
-        "202": "Begun, and not decided yet: it goes on. Look it up at Location.",
+        "200": "Aborted: nothing has changed, and `code` says why.",
+        "202": "Started but not decided yet. Look it up at Location.",
     }
     operation["responses"] = {
         status: _response(text, "Transaction") for status, text in answers.items()
     } | {
         "409": _response("The key belongs to another input or saga.", "Problem"),
-        "422": _response("The input is wrong; the member field says where.", "Problem"),
-        "429": _response("Overloaded: repeat it after Retry-After seconds.", "Problem"),
-        "503": _response("Not available now: repeat it after Retry-After seconds.", "Problem"),
+        "422": _response("The input is wrong; `field` says where.", "Problem"),
+        "429": _response("Overloaded: retry after Retry-After seconds.", "Problem"),
+        "503": _response("Unavailable: retry after Retry-After seconds.", "Problem"),
         "default": _response("Any other refusal.", "Problem"),
     }
     content: Json = {"schema": schema}
@@ -178,7 +156,7 @@ def _operation(summary: str, parameters: list[Json], wait_s: int, description: s
     wait = _parameter(
         "wait",
         "query",
-        f"How many seconds to wait for the outcome, at most {WAIT_S_MAX}; {wait_s} without it. The "
+        f"How many seconds to wait for the outcome, at most {WAIT_S_MAX}; {wait_s} by default. The "
         "header Prefer: wait=SECONDS does the same.",
         type="integer",
         minimum=0,
@@ -199,8 +177,8 @@ def _operation(summary: str, parameters: list[Json], wait_s: int, description: s
 def _webhook() -> Json:
     return {
         "summary": "Sent to the configured URL when a transaction has its outcome",
-        "description": "Signed as Standard Webhooks describes, and repeated until the answer is a "
-        "2xx. A repeat has the same webhook-id; a different outcome has another.",
+        "description": "Signed as Standard Webhooks describes, and retried until the answer is a "
+        "2xx. A retry has the same webhook-id; a different outcome has another.",
         "parameters": [],
         "requestBody": {
             "required": True,
