@@ -12,7 +12,7 @@ import ssl
 import sys
 import webbrowser
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -49,19 +49,19 @@ Host = Annotated[
         help="Address to listen on; by default only this machine reaches it. Others need a token."
     ),
 ]
-Port = Annotated[int, typer.Option(min=0, max=65_535, help="0 = any free port.")]
+Port = Annotated[
+    int, typer.Option(min=0, max=65_535, help="Port to listen on; 0 picks a free one.")
+]
 TokenFile = Annotated[
     Path | None,
     typer.Option(
         metavar="FILE",
-        help=f"Has the bearer token that requests need; else the variable {TOKEN_VARIABLE}.",
+        help=f"File with the bearer token that requests need; defaults to ${TOKEN_VARIABLE}.",
     ),
 ]
 AllowedHosts = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME", help="Another host name of this server without a token; repeatable."
-    ),
+    typer.Option(metavar="NAME", help="Host name to accept without a token; repeatable."),
 ]
 AllowedOrigins = Annotated[
     list[str] | None,
@@ -87,7 +87,8 @@ Webhooks = Annotated[
 SecretFile = Annotated[
     Path | None,
     typer.Option(
-        metavar="FILE", help=f"Signs webhooks (whsec_...); else the variable {SECRET_VARIABLE}."
+        metavar="FILE",
+        help=f"File with the webhook secret (whsec_...); defaults to ${SECRET_VARIABLE}.",
     ),
 ]
 Address = Annotated[
@@ -105,6 +106,21 @@ PrivateKey = Annotated[
 ]
 
 
+class WebServer(NamedTuple):
+    """A listening socket, and its TLS files if it has any."""
+
+    host: str
+    listener: socket.socket
+    certificate: Path | None = None
+    private_key: Path | None = None
+
+    @property
+    def url(self) -> str:
+        scheme = "http" if self.certificate is None else "https"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{scheme}://{host}:{self.listener.getsockname()[1]}/"
+
+
 def console(
     context: typer.Context,
     *,
@@ -112,25 +128,23 @@ def console(
     host: Annotated[
         str, typer.Option(help="Address to listen on; by default only this machine reaches it.")
     ] = "127.0.0.1",
-    port: Annotated[
-        int, typer.Option(min=0, max=65_535, help="0 = any free port.")
-    ] = CONSOLE_PORT_DEFAULT,
+    port: Port = CONSOLE_PORT_DEFAULT,
     open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
     login: Annotated[
-        bool, typer.Option("--login", help="Ask for the token on loopback, too.")
+        bool, typer.Option("--login", help="Require the token on loopback too.")
     ] = False,
     new_token: Annotated[
-        bool, typer.Option("--new-token", help="Make a new token; the old one is void.")
+        bool, typer.Option("--new-token", help="Generate a new token and revoke the old one.")
     ] = False,
     allow_host: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Another host name of this console; repeatable."),
+        typer.Option(metavar="NAME", help="Additional host name of this console; repeatable."),
     ] = None,
     certificate: Certificate = None,
     private_key: PrivateKey = None,
     app: AppPath = None,
 ) -> None:
-    """Show transactions on a web page, and act on them; read-only while the deployment is down.
+    """Inspect and manage transactions in a browser; read-only while the deployment is down.
 
     Example: raytx console --data orders --open
     """
@@ -138,58 +152,32 @@ def console(
         check_packages("console", CONSOLE_PACKAGES)
         place = existing(data)
         check_certificate(certificate, private_key)
-        listener = listen(host, port)
-        try:
-            access = _access(
-                place,
-                host,
-                listener,
-                login=login,
-                new_token=new_token,
-                names=allow_host or [],
-                over_tls=certificate is not None,
-            )
-            url = url_of(host, listener, over_tls=access.over_tls)
-            typer.echo(f"console of {place.data}: {url}  (Ctrl-C ends it)")
+        with listen(host, port) as listener:
+            server = WebServer(host, listener, certificate, private_key)
+            access = _access(place, server, allow_host or [], login=login, new_token=new_token)
+            typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
             _print_token(access, place)
             if open_browser:
-                webbrowser.open(url)
-            _run_console(
-                place,
-                app_path(place, app, str(context.obj)),
-                access,
-                listener,
-                certificate,
-                private_key,
-            )
-        finally:
-            listener.close()
+                webbrowser.open(server.url)
+            _run_console(place, app_path(place, app, str(context.obj)), access, server)
 
 
 def _access(
-    place: Place,
-    host: str,
-    listener: socket.socket,
-    *,
-    login: bool,
-    new_token: bool,
-    names: list[str],
-    over_tls: bool,
+    place: Place, server: WebServer, names: list[str], *, login: bool, new_token: bool
 ) -> Access:
     # Starlette belongs to the extra
     from raytx.orchestrator.console import security  # noqa: PLC0415
 
-    address, port = listener.getsockname()[:2]
+    address, port = server.listener.getsockname()[:2]
     on_loopback = is_loopback(address)
-    own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), host]
+    own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), server.host]
     needs_token = login or new_token or not on_loopback
+    token = security.AccessToken(place.path / TOKEN_FILE, renew=new_token) if needs_token else None
     return security.Access(
-        token=security.AccessToken(place.path / TOKEN_FILE, renew=new_token)
-        if needs_token
-        else None,
+        token=token,
         names=frozenset(name.lower() for name in ("localhost", *own, *names)),
         any_address=not on_loopback,
-        over_tls=over_tls,
+        over_tls=server.certificate is not None,
         cookie=f"raytx_console_{port}",
     )
 
@@ -211,14 +199,7 @@ def _print_token(access: Access, place: Place) -> None:
         )
 
 
-def _run_console(  # noqa: PLR0917
-    place: Place,
-    app: str,
-    access: Access,
-    listener: socket.socket,
-    certificate: Path | None,
-    private_key: Path | None,
-) -> None:
+def _run_console(place: Place, app: str, access: Access, server: WebServer) -> None:
     # Only this command needs them
     from raytx.orchestrator.console.connection import Connection  # noqa: PLC0415
     from raytx.orchestrator.console.queries import Queries  # noqa: PLC0415
@@ -232,9 +213,7 @@ def _run_console(  # noqa: PLR0917
     try:
         run_server(
             site,
-            listener,
-            certificate,
-            private_key,
+            server,
             connections_max=CONSOLE_CONNECTIONS_MAX,
             shutdown_s_max=CONSOLE_SHUTDOWN_S_MAX,
         )
@@ -259,7 +238,7 @@ def serve(
     app: AppPath = None,
     address: Address = None,
 ) -> None:
-    """Accept transactions over HTTP; /docs on its address describes the API.
+    """Accept transactions over HTTP; the page /docs describes the API.
 
     Uses the deployment that runs on the data directory, or starts one for as long as it serves.
 
@@ -271,14 +250,13 @@ def serve(
         token = _token(token_file, host)
         urls = _webhooks(webhook or [])
         secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
-        listener = listen(host, port)
         # The packages of the extra, and Ray's client, take a second to import
         from raytx.orchestrator.client.client import connect  # noqa: PLC0415
         from raytx.orchestrator.serve.app import create_app  # noqa: PLC0415
 
         place = place_at(data)
         with (
-            listener,
+            listen(host, port) as listener,
             connect(
                 place.path, app=app_path(place, app, str(context.obj)), address=address
             ) as client,
@@ -292,26 +270,29 @@ def serve(
                 allowed_origins=allow_origin or [],
                 path_prefix=path_prefix,
             )
-            url = url_of(host, listener, over_tls=certificate is not None) + path_prefix.lstrip("/")
-            typer.echo(f"HTTP API of {place.data}: {url}  (Ctrl-C ends it)")
-            # What is loaded now stays: the collector need not look at it again
-            gc.collect()
-            gc.freeze()
-            run_server(
-                api,
-                listener,
-                certificate,
-                private_key,
-                connections_max=API_CONNECTIONS_MAX,
-                shutdown_s_max=API_SHUTDOWN_S_MAX,
-                before_shutdown=api.state.end_waits,
-                lifespan=True,
-                outgoing_max=api.state.webhook_sockets,
-            )
+            _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
+
+
+def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:
+    typer.echo(
+        f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
+    )
+    # Everything loaded so far is permanent, so the garbage collector can skip it
+    gc.collect()
+    gc.freeze()
+    run_server(
+        api,
+        server,
+        connections_max=API_CONNECTIONS_MAX,
+        shutdown_s_max=API_SHUTDOWN_S_MAX,
+        before_shutdown=api.state.end_waits,
+        lifespan=True,
+        outgoing_max=api.state.webhook_sockets,
+    )
 
 
 def _token(file: Path | None, host: str) -> str | None:
-    """The token that requests need; only an address of this machine may go without one."""
+    """The token that requests need; only a loopback address may go without one."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
     if token is None and not is_loopback(host):
         raise DefiniteError(
@@ -352,11 +333,7 @@ def _webhooks(given: list[str]) -> dict[str, str]:
 
 
 def check_packages(command: str, names: Iterable[str]) -> None:
-    """Check that the packages of a command's extra, which has its name, are installed.
-
-    Raises:
-        DefiniteError: E_CONFIG, with what to install.
-    """
+    """Raise E_CONFIG unless the packages of the command's extra are installed."""
     missing = [name for name in names if importlib.util.find_spec(name) is None]
     if missing:
         raise DefiniteError(
@@ -366,11 +343,6 @@ def check_packages(command: str, names: Iterable[str]) -> None:
 
 
 def check_certificate(certificate: Path | None, private_key: Path | None) -> None:
-    """Check that a server can use a certificate; None = it serves without TLS.
-
-    Raises:
-        DefiniteError: E_CONFIG.
-    """
     if certificate is None:
         if private_key is not None:
             raise DefiniteError(ErrorCode.CONFIG, "--private-key: give its --certificate too")
@@ -384,11 +356,6 @@ def check_certificate(certificate: Path | None, private_key: Path | None) -> Non
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Listen on an address; port 0 = any free one.
-
-    Raises:
-        DefiniteError: E_CONFIG: that is not possible.
-    """
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family)
@@ -399,17 +366,9 @@ def listen(host: str, port: int) -> socket.socket:
         ) from None
 
 
-def url_of(host: str, listener: socket.socket, *, over_tls: bool) -> str:
-    """The URL of a server that listens."""
-    shown = f"[{host}]" if ":" in host else host
-    return f"{'https' if over_tls else 'http'}://{shown}:{listener.getsockname()[1]}/"
-
-
 def run_server(
     app: Any,
-    listener: socket.socket,
-    certificate: Path | None,
-    private_key: Path | None,
+    server: WebServer,
     *,
     connections_max: int,
     shutdown_s_max: int,
@@ -417,18 +376,10 @@ def run_server(
     lifespan: bool = False,
     outgoing_max: int = 0,
 ) -> None:
-    """Serve an ASGI application until SIGTERM or SIGINT; requests under way are finished then.
+    """Serve an ASGI application until SIGTERM or SIGINT, then finish the requests in flight.
 
-    Args:
-        app: the application.
-        listener: where it listens.
-        certificate: for TLS; None = without.
-        private_key: of the certificate, if that does not contain it.
-        connections_max: further ones are refused; fewer if the open-file limit demands it.
-        shutdown_s_max: how long the requests under way may take at the end.
-        before_shutdown: called on the event loop when the end begins.
-        lifespan: whether the application has to be told of its start and end.
-        outgoing_max: the number of sockets that the application opens itself.
+    `before_shutdown` runs on the event loop when the shutdown begins. `outgoing_max` is the number
+    of sockets that the application opens itself, which count against the open-file limit.
     """
     # Only the two commands need it
     import uvicorn  # noqa: PLC0415
@@ -449,20 +400,19 @@ def run_server(
         lifespan="on" if lifespan else "off",
         limit_concurrency=served_max,
         timeout_graceful_shutdown=shutdown_s_max,
-        ssl_certfile=certificate,
-        ssl_keyfile=private_key,
+        ssl_certfile=server.certificate,
+        ssl_keyfile=server.private_key,
     )
     # Uvicorn raises the signal again after its orderly shutdown
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit(0))
-    Server(config).run([listener])
+    Server(config).run([server.listener])
 
 
 def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
-    """Fit the connections into the open-file limit, which is raised first as far as is allowed.
+    """Return how many connections to serve and how many to accept; those in between get a 503.
 
-    Returns:
-        How many connections are served, and how many are accepted. Those in between get a 503.
+    The open-file limit is raised first, as far as is allowed.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     reserved = FILES_RESERVED + outgoing_max

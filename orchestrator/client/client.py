@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import atexit
+import operator
 import os
 import time
 import uuid
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from pydantic import BaseModel
@@ -32,7 +32,13 @@ from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.core.trace_context import parse, problem_of
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    OverloadedError,
+    RaytxError,
+)
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
@@ -45,17 +51,27 @@ QUERY_S_MAX = 24 * 60 * 60
 
 
 class _Used(NamedTuple):
-    """A saga that was submitted, and its check where its input differs from these shapes."""
-
     saga: Saga
     shapes: dict[str, Shape]
     check: FieldCheck | None
+
+    def encode(self, data: Any) -> bytes:
+        if self.check is not None:
+            self.check.check(data)
+        try:
+            return self.saga.encode_input(data)
+        except DefiniteError:
+            # The input may contain numpy values, which models refuse and no codec encodes
+            plain = as_python(data)
+            if plain is data:
+                raise
+        return self.saga.encode_input(plain)
 
 
 class Client:
     """A connection to one deployment.
 
-    It is thread-safe. As a context manager it closes what it started and nothing else.
+    It is thread-safe. As a context manager, it closes itself on exit.
     """
 
     def __init__(self, deployment: Deployment) -> None:
@@ -70,12 +86,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        where: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:
@@ -91,14 +102,14 @@ class Client:
         traceparent: str | None = None,
         wait_ms: int = 0,
     ) -> Handle:
-        """Start a transaction; returns at once, and many submits travel together.
+        """Start a transaction. The call returns at once; concurrent submits are sent in batches.
 
         Args:
             saga: its name or definition.
             data: the input, a model or plain data that fits it.
             key: idempotency key, 1 to 256 bytes. During the retention period the same key and input
-                is the same transaction. By default a new one is made; read it from `handle.key` to
-                ask again.
+                is the same transaction. By default a new key is generated; read it from
+                `handle.key` to retry.
             deadline_ms: time until the decision, 1 ms to 24 h; the saga's own by default.
             traceparent: W3C Trace Context of the span above the transaction's. Where the deployment
                 traces, the default is OpenTelemetry's current span.
@@ -121,33 +132,21 @@ class Client:
         used = self._used.get(name) if isinstance(name, str) else None
         if used is None or used.shapes is not self.deployment.input_shapes:
             used = self._look_up(name)
-        definition, _, check = used
         key = uuid.uuid4().hex if key is None else _checked_key(key)
         if deadline_ms is not None:
             check_deadline(deadline_ms or -1)
-        if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}",
-            )
+        if type(wait_ms) is not int or wait_ms:
+            _check_wait(wait_ms)
         untraced = traceparent is None and self._current_traceparent is None
         trace = "" if untraced else self._place_in_trace(traceparent)
-        refusal = self._connection.refusal(key, definition.name)
-        if wait_ms and isinstance(refusal, OverloadedError):
-            refusal = None
         # Before the input is encoded, since a refusal must cost next to nothing
-        if refusal is not None:
-            handle = Handle(key, 0, self.cancel_handle)
-            handle.settle(None, refusal)
-            return handle
-        if check is not None:
-            check.check(data)
-        payload = _encoded(definition, data)
+        refusal = self._connection.refusal(key, name)
+        if refusal is not None and not (wait_ms and isinstance(refusal, OverloadedError)):
+            return self._refused(key, refusal)
+        payload = used.encode(data)
         return self._connection.request(
             key,
-            lambda number: SubmitRequest(
-                number, key, definition.name, payload, deadline_ms or 0, trace
-            ),
+            lambda number: SubmitRequest(number, key, name, payload, deadline_ms or 0, trace),
             self.cancel_handle,
             wait_ms=wait_ms,
         )
@@ -188,10 +187,10 @@ class Client:
         *,
         timeout_s: float = QUERY_S_DEFAULT,
     ) -> QueryHandle:
-        """Ask a service for what is committed and held there, without a transaction.
+        """Read a service's committed state and holds, without a transaction.
 
-        It returns at once, and many queries travel together. While the service restarts, the query
-        is repeated.
+        The call returns at once; concurrent queries are sent in batches. While the service
+        restarts, the query is retried.
 
         Args:
             service: its name.
@@ -201,7 +200,7 @@ class Client:
 
         Returns:
             A handle: call `handle.answer()`, or `await handle`. It raises DefiniteError with
-                E_INVALID_INPUT (naming the field, or the queries that there are), E_SERVICE_ERROR
+                E_INVALID_INPUT (naming the field, or the existing queries), E_SERVICE_ERROR
                 (naming the line of the service that raised), E_TOO_LARGE, E_OVERLOADED, or the code
                 of the service's refusal; IndefiniteError with E_UNREACHABLE after `timeout_s`.
 
@@ -227,9 +226,9 @@ class Client:
     def act(
         self, kind: ActKind, transaction: str, *, who: str, reason: str, step: str = ""
     ) -> Handle:
-        """Act on one transaction as an operator; the act is recorded.
+        """Perform an operator action on one transaction; the action is recorded.
 
-        Programs call it by `raytx.Operator`.
+        Programs use it through `raytx.Operator`.
 
         Args:
             kind: RETRY, CANCEL or RESOLVE.
@@ -239,7 +238,7 @@ class Client:
             step: the step to resolve.
 
         Returns:
-            A handle. The outcome OPEN means that the act is done; any other one, that the
+            A handle. The outcome OPEN means that the action is done; any other one, that the
             transaction has ended that way.
 
         Raises:
@@ -268,6 +267,11 @@ class Client:
         if handle.key:
             return self.cancel(key=handle.key)
         return self.cancel(transaction=handle.transaction)
+
+    def _refused(self, key: str, refusal: RaytxError) -> Handle:
+        handle = Handle(key, 0, self.cancel_handle)
+        handle.settle(None, refusal)
+        return handle
 
     def _look_up(self, name: str) -> _Used:
         saga = self.deployment.app.saga(name)
@@ -299,7 +303,7 @@ class Client:
         self.deployment.detach()
 
     def leave_to_parent(self) -> None:
-        """In a forked process: connect again, as a client of this process, at the next use."""
+        """After a fork, make the child open its own connection when it next uses this client."""
         before = self._connection
         if isinstance(before, Connection):
             before.leave_to_parent()
@@ -347,20 +351,19 @@ def connect(
         try:
             return Client(deployment)
         except IndefiniteError:
-            # An embedded deployment ends once its last user has left it; any other may restart
-            stays = deployment.record.keeper
+            # An embedded deployment stops when its last user leaves; any other may restart
+            is_standalone = deployment.record.keeper
             # On a cluster another supervisor may be about to take over
-            is_final = stays and not deployment.record.on_cluster and deployment.serves()
+            is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
             if is_final or time.monotonic() > until_s:
                 raise
-        if not stays:
+        if not is_standalone:
             deployment.wait_for_end()
         if deployment.place.is_shared:
             time.sleep(REJOIN_S)
 
 
 def _close_all() -> None:
-    """At the end of the program: close all clients, and so wait for an embedded deployment."""
     for client in list(_CLIENTS):
         client.close()
 
@@ -382,15 +385,12 @@ def _current_traceparent_reader() -> Callable[[], str]:
     return current_traceparent
 
 
-def _encoded(saga: Saga, data: Any) -> bytes:
-    try:
-        return saga.encode_input(data)
-    except DefiniteError:
-        # The input may have values of numpy, which models refuse and no codec encodes
-        plain = as_python(data)
-        if plain is data:
-            raise
-    return saga.encode_input(plain)
+def _check_wait(wait_ms: int) -> None:
+    if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}",
+        )
 
 
 def _encoded_request(query: str, request: Any) -> bytes:
@@ -403,7 +403,7 @@ def _encoded_request(query: str, request: Any) -> bytes:
     if len(payload) > INPUT_BYTES_MAX:
         raise DefiniteError(
             ErrorCode.TOO_LARGE,
-            f"{query}: a request of {len(payload)} bytes, at most {INPUT_BYTES_MAX}",
+            f"{query}: the request has {len(payload)} bytes; the limit is {INPUT_BYTES_MAX}",
         )
     return payload
 
@@ -429,11 +429,7 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
 
 
 def as_python(value: Any) -> Any:
-    """Convert values of numpy and pandas to Python's own, without importing either library.
-
-    Returns:
-        The same data; the very same object if it has no such value, or is nested too deeply.
-    """
+    """Convert values of numpy and pandas to Python's own, without importing either library."""
     try:
         return _converted(value, {})
     except RecursionError:
@@ -453,22 +449,13 @@ def _converted(value: Any, known: dict[int, Any]) -> Any:
     return _from_pandas(value) if library == "pandas" else value
 
 
-def _converted_parts(
-    value: dict[Any, Any] | list[Any] | tuple[Any, ...], known: dict[int, Any]
-) -> Any:
-    if not isinstance(value, dict):
-        parts = [_converted(item, known) for item in value]
-        return (
-            parts if any(new is not old for new, old in zip(parts, value, strict=True)) else value
-        )
-    keys, items = (
-        [_converted(item, known) for item in part] for part in (value.keys(), value.values())
-    )
-    changed = any(
-        new is not old
-        for new, old in zip((*keys, *items), (*value.keys(), *value.values()), strict=True)
-    )
-    return dict(zip(keys, items, strict=True)) if changed else value
+def _converted_parts(value: Any, known: dict[int, Any]) -> Any:
+    is_dict = isinstance(value, dict)
+    old = [*value, *value.values()] if is_dict else value
+    new = [_converted(item, known) for item in old]
+    if all(map(operator.is_, new, old)):
+        return value
+    return dict(zip(new[: len(value)], new[len(value) :], strict=True)) if is_dict else new
 
 
 def _from_numpy(value: Any) -> Any:

@@ -5,28 +5,31 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Mapping
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from pydantic import ValidationError
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from raytx.orchestrator.client.client import connect
+from raytx.orchestrator.client.client import Client, connect
+from raytx.orchestrator.client.handle import Handle, Outcome
 from raytx.orchestrator.client.json_results import needs_saga
 from raytx.orchestrator.client.locate import named_directory
 from raytx.orchestrator.core import trace_context
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.ids import fingerprint_of
+from raytx.orchestrator.core.records import StoredTransaction
+from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.serve.access import HttpAccess, prefix_middleware
 from raytx.orchestrator.serve.documents import (
@@ -51,24 +54,15 @@ from raytx.orchestrator.serve.requests import (
     wait_of,
 )
 from raytx.orchestrator.serve.webhooks import Webhooks
+from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import describe, field_name, input_reader
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
 from raytx.orchestrator.values.redaction import redact
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-
-    from starlette.requests import Request
-
-    from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Handle, Outcome
-    from raytx.orchestrator.core.records import StoredTransaction
-    from raytx.orchestrator.core.saga import Saga
-
-    Endpoint = Callable[[Request], Awaitable[Response]]
-    Find = Callable[[LogReader], StoredTransaction | None]
+Endpoint = Callable[[Request], Awaitable[Response]]
+Find = Callable[[LogReader], StoredTransaction | None]
 
 # How often the log is read for a transaction that has no outcome yet
 POLL_S: Final = 0.02
@@ -111,12 +105,9 @@ def create_app(
     Raises:
         DefiniteError: E_CONFIG: token, URL, secret, origin or prefix cannot be used.
     """
-    return HttpApi(
-        client,
-        HttpAccess(token, allowed_hosts, allowed_origins),
-        Webhooks(client, webhooks, webhook_secret) if webhooks else None,
-        path_prefix,
-    ).app
+    access = HttpAccess(token, allowed_hosts, allowed_origins)
+    sender = Webhooks(client, webhooks, webhook_secret) if webhooks else None
+    return HttpApi(client, access, sender, path_prefix).app
 
 
 def ray_serve_app(
@@ -132,11 +123,11 @@ def ray_serve_app(
 ) -> Any:
     """Make the HTTP API a Ray Serve application, for `serve.run` or `serve run`.
 
-    Every replica connects to the deployment on the data directory, so it must run on a machine that
-    has the directory.
+    Every replica connects to the deployment by itself. With a data directory, it must run on a
+    machine that has the directory.
 
     Args:
-        data: the data directory.
+        data: the data directory, or a PostgreSQL URL.
         app: import path of the app, where nothing runs or ran on the directory.
         token: as for `create_app`, like the next four.
         allowed_hosts: see there.
@@ -155,11 +146,13 @@ def ray_serve_app(
         raise DefiniteError(
             ErrorCode.CONFIG, f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
         ) from None
-    path, hosts, origins = str(named_directory(data)), list(allowed_hosts), list(allowed_origins)
+    # A replica may run on another machine, which lacks this machine's directory for a URL
+    location = str(data if is_url(data) else named_directory(data))
+    hosts, origins = list(allowed_hosts), list(allowed_origins)
 
     def build() -> ASGIApp:
         return create_app(
-            connect(path, app=app),
+            connect(location, app=app),
             token=token,
             allowed_hosts=hosts,
             webhooks=webhooks,
@@ -175,12 +168,6 @@ def ray_serve_app(
 
 
 class HttpApi:
-    """The endpoints.
-
-    Attributes:
-        app: the ASGI application.
-    """
-
     def __init__(
         self, client: Client, access: HttpAccess, webhooks: Webhooks | None, path_prefix: str
     ) -> None:
@@ -208,7 +195,7 @@ class HttpApi:
         self.app.state.webhook_sockets = webhooks.sockets_max if webhooks else 0
 
     def end_waits(self) -> None:
-        """Answer all requests that wait for an outcome, since the server is about to end."""
+        """Answer all requests that wait for an outcome, since the server is shutting down."""
         self._ending = True
         for wait in self._waits:
             if not wait.expired():
@@ -216,10 +203,7 @@ class HttpApi:
 
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
-        if self._webhooks is None:
-            yield
-            return
-        async with self._webhooks:
+        async with self._webhooks or nullcontext():
             yield
 
     def _route(self, method: str, path: str, endpoint: Endpoint) -> Route:
@@ -238,7 +222,7 @@ class HttpApi:
                 return problem(
                     HTTPStatus.INTERNAL_SERVER_ERROR,
                     "",
-                    "a bug in the HTTP API or in the app: the server's log has it; repeat a submit "
+                    "internal error in the API or the app: see the server's log; retry a submit "
                     "with the same key",
                 )
 
@@ -282,25 +266,17 @@ class HttpApi:
     async def _cancel(self, request: Request) -> Response:
         identity, wait_s = _identity_of(request), wait_of(request, WAIT_S)
         handle = self._client.cancel(**identity)
-        # Not given up where it is still open: the client goes on asking for the end
+        # The client keeps sending the cancel after this request has returned OPEN
         found = await self._outcome(handle, wait_s, partial(_find, identity), gives_up=False)
         return self._answer(request, found, HTTPStatus.OK)
 
     async def _outcome(
         self, handle: Handle, wait_s: float, find: Find, *, saga: str = "", gives_up: bool = True
     ) -> Transaction:
-        """Wait for the outcome; the transaction is OPEN if it has begun and there is none in time.
+        """Wait for the outcome; after `wait_s`, return OPEN as soon as `find` sees it in the log.
 
-        Args:
-            handle: of the request to the deployment.
-            wait_s: how long to wait for it.
-            find: finds the transaction in the log.
-            saga: its name, if the request has it.
-            gives_up: whether that request ends with the wait.
-
-        Raises:
-            DefiniteError: only if the handle raises it.
-            IndefiniteError: E_UNREACHABLE: the deployment or its log does not answer.
+        With `gives_up`, the client then stops sending the request. Only the handle raises definite
+        errors; if the deployment or its log does not answer, the error is E_UNREACHABLE.
         """
         until_s = time.monotonic() + wait_s + ANSWER_S_MAX
         try:
@@ -322,7 +298,7 @@ class HttpApi:
                 self._client.abandon(handle)
         raise IndefiniteError(
             ErrorCode.UNREACHABLE,
-            "the deployment does not answer: the request may have been carried out, or not",
+            "the deployment does not answer: the request may or may not have been executed",
         )
 
     async def _document(self, outcome: Outcome, saga: str) -> Transaction:
@@ -354,7 +330,7 @@ class HttpApi:
                 self._next_warning_s = now_s + ANSWER_S_MAX
                 logging.getLogger("raytx").warning("the log cannot be read: %s", redact(str(error)))
             raise IndefiniteError(
-                ErrorCode.UNREACHABLE, "the transaction log cannot be read now: ask again"
+                ErrorCode.UNREACHABLE, "the transaction log cannot be read now: retry later"
             ) from None
 
     def _answer(self, request: Request, found: Transaction, status: int) -> Response:
@@ -380,7 +356,7 @@ def _input_of(saga: Saga, body: bytes) -> Any:
 
 
 def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
-    """Add to the refusal of a submit which part of the request is wrong."""
+    """Add the offending header or field to the error of a refused submit."""
     if error.code == ErrorCode.INVALID_KEY:
         return RequestError(HTTPStatus.BAD_REQUEST, error.code, error.message, KEY_HEADER)
     if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
@@ -402,8 +378,6 @@ def _misfit(message: str, cause: ValidationError | None = None) -> RequestError:
 
 
 def _finder(saga: Saga, key: str, data: Any) -> Find:
-    """Make the function that finds the transaction of a submit in the log."""
-
     def find(log: LogReader) -> StoredTransaction | None:
         stored = log.by_key(key)
         if stored is None:
@@ -422,7 +396,7 @@ def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | No
 
 
 def _identity_of(request: Request) -> dict[str, str]:
-    """What the request names: an id in the path, or the parameter `key`."""
+    """The transaction's id from the path, or else its key from the query string."""
     if "transaction" in request.path_params:
         return {"transaction": request.path_params["transaction"]}
     return {"key": key_in_url(request)}
@@ -433,6 +407,6 @@ async def _no_such_address(_: Request, error: Exception) -> Response:
     return problem(
         error.status_code,
         "",
-        "the HTTP API does not have this address, or not with this method: see /docs",
+        "the HTTP API has no route for this path and method: see /docs",
         headers=error.headers,
     )

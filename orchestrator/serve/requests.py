@@ -1,4 +1,4 @@
-"""Reads a request: its idempotency key, how long it waits, and its JSON body."""
+"""Reads a request's idempotency key, wait and JSON body; invalid ones raise `RequestError`."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ import io
 import re
 import zlib
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
+
+from starlette.requests import Request
 
 from raytx.orchestrator.core.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 from raytx.orchestrator.values.json_documents import compression_of, read_document
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
 
 # JSON takes more room than the encoded input
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX
@@ -34,56 +33,45 @@ _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
 def key_of(request: Request) -> str:
-    """The idempotency key: text as it is, or in double quotes as structured headers write it.
-
-    Raises:
-        RequestError: E_INVALID_KEY: there is none, several, or one that is not UTF-8.
-    """
+    """The idempotency key: plain text, or in double quotes as structured headers write it."""
     given = request.headers.getlist(KEY_HEADER)
     if len(given) != 1:
-        what = "is missing" if not given else "is there several times"
+        what = "is missing" if not given else "appears more than once"
         raise RequestError(
             HTTPStatus.BAD_REQUEST,
             ErrorCode.INVALID_KEY,
-            f"the header {KEY_HEADER} {what}: send one text that names what you want to happen, "
-            "such as the order's number, and the same one if you repeat the request",
+            f"the header {KEY_HEADER} {what}: send one key that identifies the transaction, "
+            "such as the order's number, and reuse it when you retry",
             KEY_HEADER,
         )
     return _key(given[0].encode("latin-1"), KEY_HEADER)
 
 
 def key_in_url(request: Request) -> str:
-    """The parameter `key`: the percent-encoded value of the header, which names the same key.
+    """The parameter `key`, which is the percent-encoded value of the header.
 
     A spelling that clients use for different keys is refused, since a cancel must not guess.
-
-    Raises:
-        RequestError: E_INVALID_KEY.
     """
     pairs = [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
     given = [value for name, _, value in pairs if name == b"key"]
     if len(given) != 1:
-        raise _wrong_key("name the transaction with this parameter, once: ?key=...")
+        raise _invalid_key("name the transaction with this parameter, once: ?key=...")
     # The rest of a key that has an unencoded & looks like another parameter
     is_cancel = request.method == "POST"
     if any(not equals or (is_cancel and name not in _PARAMETERS) for name, equals, _ in pairs):
-        raise _wrong_key("the URL has an unknown parameter: write an & in a key as %26")
+        raise _invalid_key("the URL has an unknown parameter: write an & in a key as %26")
     if b"+" in given[0]:
-        raise _wrong_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
+        raise _invalid_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
     if _BARE_PERCENT.search(given[0]):
-        raise _wrong_key("it is not percent-encoded: write a % as %25")
+        raise _invalid_key("it is not percent-encoded: write a % as %25")
     value = unquote_to_bytes(given[0])
     if value != value.strip(b" "):
-        raise _wrong_key("a header loses spaces at its ends: put the key in double quotes (%22)")
+        raise _invalid_key("a header loses spaces at its ends: put the key in double quotes (%22)")
     return _key(value, "key")
 
 
 def wait_of(request: Request, default_s: float) -> float:
-    """How long the request waits for the outcome, s: `?wait=`, or the header `Prefer`.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: the parameter is not a number.
-    """
+    """How many seconds to wait for the outcome, from `?wait=` or the header `Prefer`."""
     given = request.query_params.get("wait")
     if given is not None:
         return min(_whole_number("wait", given), WAIT_S_MAX)
@@ -94,22 +82,12 @@ def wait_of(request: Request, default_s: float) -> float:
 
 
 def deadline_of(request: Request) -> int | None:
-    """The parameter `deadline_ms`; None if there is none.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: it is not a number.
-    """
     given = request.query_params.get("deadline_ms")
     return None if given is None else _whole_number("deadline_ms", given)
 
 
 async def body_of(request: Request) -> bytes:
-    """The body of a request that declares it as JSON, decompressed if it is gzip.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: it has another type or encoding, or did not arrive in time;
-            E_TOO_LARGE.
-    """
+    """The body of a request that declares it as JSON, decompressed if it is gzip."""
     _check_type(request)
     is_gzip = _is_gzip(request)
     try:
@@ -125,11 +103,6 @@ async def body_of(request: Request) -> bytes:
 
 
 def json_of(body: bytes) -> Any:
-    """The JSON document in a body.
-
-    Raises:
-        RequestError: E_INVALID_INPUT: it is not JSON in UTF-8.
-    """
     try:
         body.decode()
         return read_document(body)
@@ -154,7 +127,7 @@ def _key(value: bytes, field: str) -> str:
     return key
 
 
-def _wrong_key(problem: str) -> RequestError:
+def _invalid_key(problem: str) -> RequestError:
     return RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, f"key: {problem}", "key")
 
 

@@ -139,9 +139,7 @@ def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     It follows the model's aliases, and is as strict as the model is with JSON. For most models it
     is pydantic's own `model_validate`.
     """
-    return (
-        partial(_read, model, model.model_validate) if _is_special(model) else _plain_reader(model)
-    )
+    return _reader(model, _read)
 
 
 @cache
@@ -159,15 +157,13 @@ def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 @cache
 def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     """A function that reads data of `encode_plain` as this model, by field names and aliases."""
-    return (
-        partial(_read_encoded, model, model.model_validate)
-        if _is_special(model)
-        else _plain_reader(model)
-    )
+    return _reader(model, _read_encoded)
 
 
-def _plain_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """`model_validate`, called without its Python frame if the class does not override it."""
+def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:
+    """Use `read` only if needed; `model_validate` is faster, most of all without its own frame."""
+    if _is_special(model):
+        return partial(read, model, model.model_validate)
     if _overrides_validate(model) or not model.__pydantic_complete__:
         return model.model_validate
     return cast("Callable[[Any], BaseModel]", model.__pydantic_validator__.validate_python)
@@ -179,7 +175,7 @@ def _overrides_validate(model: type[BaseModel]) -> bool:
 
 @cache
 def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """Like `encoded_reader`, for data that was accepted before: nothing is compared with today.
+    """Like `encoded_reader`, for data that was accepted before, so without checks of the clock.
 
     A date that had to be in the future then may be in the past now.
     """
@@ -193,14 +189,8 @@ def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 class ModelCodec:
     """Encodes instances of a model, and checks that they can be read back.
 
-    Attributes:
-        model: the model.
-        read: its `stored_reader`.
-        nested: the models that it contains.
-        alters: whether a value may be read back as another one, because of a validator or because
-            several types fit.
-        open: whether a field accepts several types, so that plain data does not show which type a
-            value had.
+    `alters` says that a validator or a union may turn a value into another one when it is read.
+    `open` says that a field accepts several types, so plain data does not show a value's type.
     """
 
     model: type[BaseModel]
@@ -210,14 +200,9 @@ class ModelCodec:
     open: bool
 
     def encode(self, value: BaseModel) -> tuple[bytes, BaseModel]:
-        """Encode an instance and read it back.
+        """Return an instance's bytes and the instance read back from them.
 
-        Returns:
-            The bytes, and the instance that is read from them.
-
-        Raises:
-            ValueError: it cannot be stored, or not read back as it was; the message names the
-                field.
+        Raises ValueError, naming the field, if it cannot be stored or comes back changed.
         """
         try:
             payload = encode_plain(value)
@@ -253,7 +238,6 @@ class ModelCodec:
 
 @cache
 def codec_of(model: type[BaseModel]) -> ModelCodec:
-    """The `ModelCodec` of this model."""
     types = {str(node.get("type")) for node in _nodes(_schema(model))}
     alters = bool(why_unreadable(model)) or any(
         kind.startswith(("function", "union", "tagged-union")) for kind in types
@@ -263,13 +247,7 @@ def codec_of(model: type[BaseModel]) -> ModelCodec:
 
 
 def check_unchanged(value: BaseModel, back: BaseModel) -> None:
-    """Refuse a value that was read back as another one.
-
-    An instance of a subclass, for example, comes back without the subclass's fields.
-
-    Raises:
-        ValueError: the message names the field.
-    """
+    """Raise ValueError if a value came back changed, as a subclass does without its own fields."""
     was, read = (
         one.model_dump(mode="python", by_alias=False, serialize_as_any=True, warnings=False)
         for one in (value, back)
@@ -383,14 +361,10 @@ def _errors(error: ValidationError) -> Iterator[Any]:
 def _fields(value: Any) -> Any:
     """Convert a value that msgpack has no type for: a model becomes the map of its fields."""
     write = _WRITERS.get(type(value))
-    return write(value) if write is not None else _first_of_its_kind(value)
-
-
-def _first_of_its_kind(value: Any) -> Any:
-    """The same for the first instance of a class."""
-    if not isinstance(value, BaseModel):
-        return _leaf(value)
-    write = _WRITERS[type(value)] = _writer(type(value))
+    if write is None:
+        if not isinstance(value, BaseModel):
+            return _leaf(value)
+        write = _WRITERS[type(value)] = _writer(type(value))
     return write(value)
 
 
@@ -452,7 +426,7 @@ def _has(model: type[BaseModel], *types: str) -> bool:
 
 
 def _in_order(value: Any) -> Any:
-    """Convert sets to lists whose order is the same in every process, so that repeats are equal."""
+    """Convert sets to lists with the same order in every process, so that retries are equal."""
     if isinstance(value, dict):
         return {key: _in_order(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -497,7 +471,7 @@ def _validator(schema: Any) -> SchemaValidator:
 
 
 def _timeless(schema: Any) -> Any:
-    """A core schema of pydantic without the rules that compare with the present."""
+    """Copy a core schema without the rules that compare with the current time."""
     if isinstance(schema, dict):
         return {
             key: part if key in _NO_SCHEMAS and _is_node(schema) else _timeless(part)
@@ -575,13 +549,10 @@ def _read(
         items = error.errors(include_url=False)
         kinds = {_kind(item, model) for item in items}
         if not kinds <= {_FLATTENED, _COMPUTED}:
-            raise _narrowed(
-                error, [item for item in items if _kind(item, model) not in (_FLATTENED, _COMPUTED)]
-            ) from None
-    strict, extra = (
-        (False if _FLATTENED in kinds else None),
-        ("ignore" if _COMPUTED in kinds else None),
-    )
+            real = [item for item in items if _kind(item, model) not in (_FLATTENED, _COMPUTED)]
+            raise _narrowed(error, real) from None
+    strict = False if _FLATTENED in kinds else None
+    extra = "ignore" if _COMPUTED in kinds else None
     return cast(BaseModel, validate(data, strict=strict, extra=extra, **names))
 
 
@@ -625,7 +596,6 @@ def _is_special(model: type[BaseModel]) -> bool:
 
 @cache
 def _classes(model: type[BaseModel]) -> tuple[type[BaseModel], ...]:
-    """The model and the models that it contains."""
     found = {node["cls"]: None for node in _nodes(_schema(model)) if node.get("type") == "model"}
     return tuple({model: None, **found})
 
@@ -676,13 +646,12 @@ def _is_node(schema: Any) -> bool:
 
 
 def _aliases(alias: Any) -> set[str]:
-    """The names of a field besides its own."""
     choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
     return {choice for choice in choices if isinstance(choice, str)}
 
 
 def _difference(one: Any, other: Any, where: str) -> str:
-    """The first place where plain data differs; "" if it is equal."""
+    """The path of the first difference between two plain values; "" if they are equal."""
     if isinstance(one, dict) and isinstance(other, dict):
         keys = [*one, *(key for key in other if key not in one)]
         pairs = [(f"{where}.{key}", one.get(key, _ABSENT), other.get(key, _ABSENT)) for key in keys]

@@ -43,7 +43,7 @@ def run(data, monkeypatch):  # noqa: F811
         monkeypatch.setattr(client_module, "connect", connect)
         monkeypatch.setattr(app_module, "create_app", create_app)
         monkeypatch.setattr(
-            web, "run_server", lambda _, listener, *__, **___: served.update(at=listener)
+            web, "run_server", lambda _, server, **__: served.update(at=server.listener)
         )
         monkeypatch.setattr(web, "gc", SimpleNamespace(collect=int, freeze=int))
         result = CliRunner(env={"RAYTX_TOKEN": None, "RAYTX_WEBHOOK_SECRET": None}).invoke(
@@ -113,4 +113,4 @@ def test_what_is_missing_is_named(run, monkeypatch):
 def test_origins_and_path_prefix(run):
     result, served = run("--allow-origin", "https://shop.example", "--path-prefix", "/shop")
     assert (served["allowed_origins"], served["path_prefix"]) == (["https://shop.example"], "/shop")
-    assert "/shop  (Ctrl-C" in result.stdout
+    assert "/shop  (press Ctrl-C" in result.stdout
