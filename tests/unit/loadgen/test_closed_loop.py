@@ -172,10 +172,13 @@ def test_patience_ends_and_the_outcome_stays_unknown():
 
 def test_throughput_is_over_the_time_up_to_the_last_outcome_and_not_up_to_the_end_of_patience():
     client = ImmediateClient({"run-1-1": [None]})
-    tally, _ = run(client, workload(40), patience_s=0.3, times=Times(duration_s=60))
+    times, ends_ns = Times(duration_s=60, begin_ns=time.perf_counter_ns()), []
+    tally, _ = run(
+        client, workload(40), patience_s=0.3, times=times, watch=lambda *one: ends_ns.append(one[2])
+    )
     assert tally.orders.outcomes == {Answer.COMMITTED: 39, Answer.UNKNOWN: 1}
-    assert 0 < tally.wall_s == tally.window_s < 0.4
-    assert tally.orders_per_s > 39 / 0.4
+    assert tally.wall_s == tally.window_s == (max(ends_ns) - times.begin_ns) / 10**9
+    assert tally.orders_per_s == 39 / tally.wall_s
 
 
 def test_time_in_which_a_deployment_that_hangs_is_waited_for_counts_up_to_the_end_of_the_duration():

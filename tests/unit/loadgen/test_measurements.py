@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raytx.loadgen.clients import measurements
+from raytx.loadgen.clients import closed_loop, measurements
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, Times, sum_tallies
@@ -19,9 +19,20 @@ from raytx.loadgen.load import describe
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from unit.loadgen.test_closed_loop import ImmediateClient
 
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)
 LATENCIES = (900, 1_000, 1_500, 5_000, 44_000, 1_000_000)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A clock for the closed loop that only the test advances."""
+    made = SimpleNamespace(now_ns=7 * 10**8, sleep=lambda _: None)
+    made.perf_counter_ns = lambda: made.now_ns
+    for module in (closed_loop, measurements):
+        monkeypatch.setattr(module, "time", made)
+    return made
 
 
 class Slow:
@@ -139,28 +150,35 @@ def test_only_orders_count_as_orders():
     assert made.orders.outcomes == {Answer.COMMITTED: 4}
 
 
-def test_a_closed_loop_ends_in_time_and_measures_after_its_warm_up():
-    client = Slow()
-    made = Driver(
-        client, feed(), concurrency=4, patience_s=60, times=Times(warm_up_s=0.3, duration_s=0.9)
-    ).run()
-    assert client.times[-1] - client.times[0] < 0.95
-    assert made.orders.outcomes == {Answer.COMMITTED: len(client.times)}
-    late = sum(at - client.times[0] > 0.3 for at in client.times)
-    assert abs(made.latencies.get_total_count() - late) <= 4
-    assert made.window_s == pytest.approx(0.6, abs=0.02)
-    assert made.orders_per_s == pytest.approx(4 / 0.022, rel=0.25)
-    assert sum(second.outcomes.total() for second in made.seconds.values()) == len(client.times)
+def test_a_closed_loop_ends_in_time_and_measures_after_its_warm_up(clock):
+    class Client(ImmediateClient):
+        def settle(self, handle):
+            clock.now_ns += 20 * 10**6
+            super().settle(handle)
+
+    times = Times(warm_up_s=0.3, duration_s=0.9)
+    made = Driver(Client(), feed(), concurrency=1, patience_s=60, times=times).run()
+    assert made.orders.outcomes == {Answer.COMMITTED: 45}
+    assert made.latencies.get_total_count() == 30
+    assert (made.window_s, made.ended_in_window) == (0.6, 31)
+    assert sum(second.outcomes.total() for second in made.seconds.values()) == 45
 
 
 def test_an_open_loop_measures_what_arrives_after_its_warm_up():
-    made = OpenLoop(
-        Slow(), feed(), [Arrivals(200, 1.0)], patience_s=60, times=Times(warm_up_s=0.5)
-    ).run()
-    assert made.window_s == pytest.approx(0.5)
-    assert 60 < made.latencies.get_total_count() < 150
-    assert 60 < made.ended_in_window < 150
-    assert 140 < made.orders.outcomes[Answer.COMMITTED] < 270
+    arrivals, ends_ns = Arrivals(200, 1.0), []
+    loop = OpenLoop(
+        Slow(),
+        feed(),
+        [arrivals],
+        patience_s=60,
+        times=Times(warm_up_s=0.5),
+        watch=lambda _key, _began_ns, ended_ns: ends_ns.append(ended_ns),
+    )
+    made, offsets_ns, window = loop.run(), list(arrivals.offsets()), range(5 * 10**8, 10**9 + 1)
+    assert made.window_s == 0.5
+    assert made.latencies.get_total_count() == sum(at in window for at in offsets_ns)
+    assert made.ended_in_window == sum(at - loop.begin_ns in window for at in ends_ns)
+    assert made.orders.outcomes[Answer.COMMITTED] == len(offsets_ns)
     assert (
         sum(second.offered for second in made.seconds.values())
         == made.orders.outcomes[Answer.COMMITTED]
@@ -175,16 +193,13 @@ def test_drivers_can_begin_together():
     assert client.times[0] * 1e9 >= begin_ns == driver.begin_ns
 
 
-def test_ticks_fall_on_half_seconds(monkeypatch):
-    now_ns = [7 * 10**8]
-    clock = SimpleNamespace(perf_counter_ns=lambda: now_ns[0], sleep=lambda _: None)
-    monkeypatch.setattr(measurements, "time", clock)
+def test_ticks_fall_on_half_seconds(clock):
     recorder = measurements.Recorder(frozenset(), 60, None)
     recorder.begin(Times())
     ticks_ms = []
     # A late tick does not delay the following ones
     for elapsed_ms in (100, 499, 730, 999, 1_000, 1_499, 1_500):
-        now_ns[0] = recorder.begin_ns + elapsed_ms * 10**6
+        clock.now_ns = recorder.begin_ns + elapsed_ms * 10**6
         ticks_ms += [elapsed_ms] if recorder.tick() else []
     assert ticks_ms == [730, 1_000, 1_500]
 
