@@ -152,8 +152,7 @@ def card_fingerprint(card_token: str) -> str:
     return blake2b(card_token.encode(), digest_size=16, person=b"card_token").hexdigest()
 
 
-def _reserve(context: Context) -> Any:
-    order: PlaceOrder = context.input
+def reserve_request(order: PlaceOrder) -> dict[str, Any]:
     costs = divide_amount(order.lines, order.amount_minor, order.shipping_minor)
     return {
         "order_id": order.order_id,
@@ -163,8 +162,7 @@ def _reserve(context: Context) -> Any:
     }
 
 
-def _authorize(context: Context) -> Any:
-    order: PlaceOrder = context.input
+def authorize_request(order: PlaceOrder) -> dict[str, Any]:
     return {
         "order_id": order.order_id,
         "account": order.customer,
@@ -174,27 +172,41 @@ def _authorize(context: Context) -> Any:
     }
 
 
-def _ship(context: Context) -> Any:
-    order: PlaceOrder = context.input
-    reserved = context.results["reserve"]
+def ship_request(order: PlaceOrder, warehouse: str, allocation: list[Any]) -> dict[str, Any]:
     return {
         "order_id": order.order_id,
         "address": order.address,
-        "warehouse": reserved["warehouse"],
-        "allocation": reserved["allocation"],
+        "warehouse": warehouse,
+        "allocation": allocation,
     }
 
 
-def _notify(context: Context) -> Any:
-    order: PlaceOrder = context.input
+def notify_request(order: PlaceOrder, tracking: str) -> dict[str, Any]:
     return {
         "order_id": order.order_id,
-        "tracking": context.results["ship"]["tracking"],
+        "tracking": tracking,
         "amount_minor": order.amount_minor,
         "currency": order.currency,
         "email": order.email,
         "phone": order.phone,
     }
+
+
+def _reserve(context: Context) -> Any:
+    return reserve_request(context.input)
+
+
+def _authorize(context: Context) -> Any:
+    return authorize_request(context.input)
+
+
+def _ship(context: Context) -> Any:
+    reserved = context.results["reserve"]
+    return ship_request(context.input, reserved["warehouse"], reserved["allocation"])
+
+
+def _notify(context: Context) -> Any:
+    return notify_request(context.input, context.results["ship"]["tracking"])
 
 
 def _refund(context: Context) -> Any:

@@ -7,7 +7,7 @@ that sends these messages uses the key as its idempotency key.
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raytx.actors.accounting import DONE, AuditChecks
+from raytx.actors.accounting import COMMITTED, DONE, AuditChecks
 from raytx.actors.models import (
     AmountMinor,
     Currency,
@@ -24,6 +24,8 @@ from raytx.actors.service import Service, State
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 EMAIL, SMS = "email", "sms"
+# States of rows that wrote messages; in the serializable shop, the step commits with its order
+_WRITTEN = (DONE, COMMITTED)
 
 
 class SendRequest(Message):
@@ -91,7 +93,7 @@ class Notification(Service):
     ) -> ServiceAudit:
         """Check that the steps have written as many messages as the outbox has."""
         messages = len(state)
-        written = sum(len(row.result["channels"]) for row in rows if row.state == DONE)
+        written = sum(len(row.result["channels"]) for row in rows if row.state in _WRITTEN)
         checks = AuditChecks(purged=purged)
         checks.matches_rows(self.name, "messages in the outbox", messages, written)
         return ServiceAudit({"messages": messages}, checks.violations)
