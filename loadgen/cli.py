@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 from rich.console import Console
 from typer.core import TyperGroup
 
-from raytx.loadgen.load_command import load_cli, quiet_stdout
+from raytx.loadgen.load_command import Serializable, load_cli, quiet_stdout
+from raytx.loadgen.workloads.apps import SHOP_APP, example_app
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.cli.options import Json, parse_data
@@ -35,7 +36,7 @@ def _hide_flag_types(command: Any, context: Any) -> None:
         _hide_flag_types(inner, context)
 
 
-DEFAULT_APP = "raytx.actors.shop:app"
+DEFAULT_APP = SHOP_APP
 # The heading of `raytx --help` that also lists `raytx test`
 TEST_PANEL = "Test"
 
@@ -92,11 +93,16 @@ DiskSize = Annotated[
 LostCalls = Annotated[
     int, typer.Option(min=0, max=20, help="Percentage of Ray's actor calls that are lost each way.")
 ]
+Orders = Annotated[
+    Literal["retail", "append", "mixed"],
+    typer.Option(help="The shop's orders, list appends, or both as flows in one app."),
+]
+AsFlow = Annotated[
+    bool, typer.Option("--flow", help="Run the orders as flows, some of which wait for an event.")
+]
 AppPath = Annotated[
     str | None,
-    typer.Option(
-        "--app", metavar="MODULE:ATTRIBUTE", help="App to run; default: the last one, or the shop."
-    ),
+    typer.Option("--app", metavar="MODULE:ATTRIBUTE", help="App to run; default: the workload's."),
 ]
 
 
@@ -123,6 +129,9 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
     disk_mb: DiskSize = None,
     rpc_percent: LostCalls = 0,
     app: AppPath = None,
+    workload: Orders = "retail",
+    serializable: Serializable = False,  # noqa: FBT002
+    flow: AsFlow = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Inject faults into a deployment under load, recover, check everything; exit 0 if all is ok.
@@ -136,7 +145,10 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
         from raytx.loadgen.chaos.faults import choose_fault  # noqa: PLC0415
 
         options = ChaosOptions(
-            app=app or DEFAULT_APP,
+            app=app,
+            workload=workload,
+            serializable=serializable,
+            flow=flow,
             seed=seed,
             data=data,
             shards=shards,
@@ -165,6 +177,7 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
 def demo(
     data: KeptData = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
+    serializable: Serializable = False,  # noqa: FBT002
 ) -> None:
     """Place a shop's orders, kill an orchestrator midway, recover and audit; exit 0 if all is ok.
 
@@ -174,7 +187,9 @@ def demo(
     with report_errors(as_json=False), quiet_stdout():
         from raytx.loadgen.demo import run_demo  # noqa: PLC0415 - as above
 
-        summary = run_demo(DEFAULT_APP, out, data=data, seed=seed)
+        summary = run_demo(
+            example_app("retail", serializable=serializable), out, data=data, seed=seed
+        )
     raise typer.Exit(0 if summary.ok else 1)
 
 

@@ -86,7 +86,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
             reached.append(client.deployment)
             app = client.deployment.app
             earlier = read_state_before(plan.data, app, LIMITS.replay_rows_max)
-            runner = _Runner(client, RecordedClient(client, history), files, console)
+            runner = _Runner(client, RecordedClient(client, history, plan.observed), files, console)
             if plan.capacity_p99_ms is not None:
                 capacity = find_capacity(
                     plan, plan.capacity_p99_ms, lambda step: runner.run(step).placed, console

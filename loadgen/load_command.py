@@ -41,6 +41,9 @@ BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 TABLES = "Format of --trace and --arrivals, where it cannot be detected"
+Serializable = Annotated[
+    bool, typer.Option("--serializable", help="Run the shop on serializable services.")
+]
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 
 
@@ -56,8 +59,14 @@ class LoadCommand:
     context: typer.Context
     workload: Annotated[
         str,
-        typer.Option(metavar="NAME", help="retail, uniform, hot, bank, or your own MODULE:SAGA."),
+        typer.Option(
+            metavar="NAME", help="retail, uniform, hot, bank, append, or your own MODULE:SAGA."
+        ),
     ] = "retail"
+    serializable: Serializable = False
+    flow: Annotated[
+        bool, typer.Option("--flow", help="Run the orders as a Flow instead of a Saga.")
+    ] = False
     orders: Annotated[
         int | None,
         typer.Option(
@@ -231,7 +240,11 @@ class LoadCommand:
         )
         return LoadPlan(
             data=self.data,
-            app=app_for(self.workload, self.data, self.app),
+            app=app_for(
+                self.workload, self.data, self.app, serializable=self.serializable, flow=self.flow
+            ),
+            serializable=self.serializable,
+            flow=self.flow,
             workload=self.workload,
             orders=self.orders,
             concurrency=self.concurrency,

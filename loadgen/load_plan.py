@@ -17,6 +17,8 @@ from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.tables.table import TableFormat
+from raytx.loadgen.workloads.appends import Appends
+from raytx.loadgen.workloads.apps import APPEND, BANK, example_app
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.loadgen.workloads.custom_saga import Samples
 from raytx.loadgen.workloads.online_retail_csv import Return, Trace, match_returns, read_trace
@@ -35,7 +37,6 @@ from raytx.orchestrator.testing.run_all import Plan, find_sagas
 ORDERS_DEFAULT: Final = 10_000
 # Above any deployment's throughput: sizes the seed data of a closed loop with a duration
 ORDERS_PER_S_MAX: Final = 60_000
-BANK: Final = "bank"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +75,8 @@ class LoadPlan:
     history: Path | None = None
     chaos: str | None = None
     watch: bool = False
+    serializable: bool = False
+    flow: bool = False
     first_sample: int = 0
     index: int = 0
     of: int = 1
@@ -84,14 +87,14 @@ class LoadPlan:
             # Validates the plan with any actors: the deployment's are not known yet
             has_files = not place_at(self.data).is_shared
             PlanText.parse(self.chaos).plan(["log", "shard-0"], has_files=has_files)
-        if problems := [*self._workload_problems(), *self._loop_problems(), *self._conflicts()]:
+        checks = self._workload_problems, self._stock_problems, self._loop_problems, self._conflicts
+        if problems := [problem for check in checks for problem in check()]:
             raise DefiniteError(ErrorCode.INVALID_INPUT, problems[0])
 
     def _workload_problems(self) -> Iterator[str]:
-        is_shop, share = self.workload in list(OrderProfile), self.stock_share
-        is_own = not is_shop and self.workload != BANK
-        if is_own and ":" not in self.workload:
-            known = f"{', '.join(OrderProfile)}, {BANK}, or your own as MODULE:SAGA"
+        is_shop = self.workload in list(OrderProfile)
+        if not is_shop and self.workload not in (BANK, APPEND) and ":" not in self.workload:
+            known = f"{', '.join(OrderProfile)}, {BANK}, {APPEND}, or your own as MODULE:SAGA"
             yield f"--workload: there is no {self.workload!r}: name {known}"
         if self.returns and self.trace is None:
             yield "--returns needs --trace: generated orders have no credit notes"
@@ -103,12 +106,19 @@ class LoadPlan:
             yield "--lines is for generated orders: drop it, or drop --trace"
         if self.lines is not None and not is_shop:
             yield f"--lines is for generated orders: {self.workload} has no lines"
-        if share is not None and not (share.is_finite() and share > 0):
-            yield f"--stock-share must be above 0, got {share}"
-        if share is not None and is_own:
-            yield "--stock-share is not for your own saga: its app's `opening` loads the seed data"
         if self.watch and not is_shop:
             yield "--watch reads the shop's services, which this workload does not use"
+        if self.watch and self.serializable:
+            yield "--watch reads holds, which the serializable shop does not have: drop one of them"
+
+    def _stock_problems(self) -> Iterator[str]:
+        share = self.stock_share
+        if share is not None and not (share.is_finite() and share > 0):
+            yield f"--stock-share must be above 0, got {share}"
+        if share is not None and ":" in self.workload:
+            yield "--stock-share is not for your own saga: its app's `opening` loads the seed data"
+        if share is not None and self.workload == APPEND:
+            yield "--stock-share is not for append, which has no stock"
 
     def _loop_problems(self) -> Iterator[str]:
         arrivals, limit = self.arrivals, f"{SECONDS_MAX:,} s"
@@ -147,6 +157,11 @@ class LoadPlan:
                 yield "--find-capacity chooses rates itself: drop --orders, --rate and --arrivals"
             if self.chaos is not None or self.trace is not None:
                 yield "--find-capacity needs a steady load: drop --chaos and --trace"
+
+    @property
+    def observed(self) -> frozenset[str]:
+        """Return the sagas whose inputs and results are recorded in the history."""
+        return Appends.orders_are if self.workload == APPEND else frozenset()
 
     @property
     def times(self) -> Times:
@@ -236,15 +251,13 @@ class LoadPlan:
             "watch": self.watch,
             "history": None if self.history is None else str(self.history),
             "chaos": self.chaos,
+            "serializable": self.serializable,
+            "flow": self.flow,
         }
 
 
 def _part(whole: int, index: int, of: int) -> int:
     return whole // of + (index < whole % of)
-
-
-SHOP_APP: Final = "raytx.actors.shop:app"
-BANK_APP: Final = "raytx.actors.bank:app"
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,6 +294,8 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
         source: Source = Transfers(
             orders=orders, run=run, seed=plan.seed + plan.index, share=plan.stock_share
         )
+    elif plan.workload == APPEND:
+        source = Appends(orders=orders, run=run, seed=plan.seed + plan.index, flow=plan.flow)
     elif ":" in plan.workload:
         source = _own_saga(plan, orders, run)
     else:
@@ -295,12 +310,18 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
     return Prepared(plan, source, None, None)
 
 
-def app_for(workload: str, data: Path, chosen: str | None) -> str:
-    """Return the import path of the chosen app, else the last deployed one, else the workload's."""
+def app_for(
+    workload: str, data: Path, chosen: str | None, *, serializable: bool = False, flow: bool = False
+) -> str:
+    """Return the import path of the chosen app, else the last deployed one, else the workload's.
+
+    `serializable` and `flow` choose among the example apps.
+    """
+    example = example_app(workload, chosen, serializable=serializable, flow=flow)
     if ":" in workload:
         add_deployed_code(place_at(data), workload)
         return _saga_of(workload, chosen or "")[1]
-    return app_path(place_at(data), chosen, BANK_APP if workload == BANK else SHOP_APP)
+    return app_path(place_at(data), example if serializable or flow else chosen, example)
 
 
 def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:

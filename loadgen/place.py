@@ -225,7 +225,7 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
             Client(attach(plan.data)) as client,
             HistoryWriter(history, f"load-{plan.index}") as writer,
         ):
-            recorded = RecordedClient(client, writer)
+            recorded = RecordedClient(client, writer, plan.observed)
             prepared = prepare(plan, run, baskets)
             load_seed_data(recorded, prepared)
             pipe.send("ready")

@@ -12,9 +12,10 @@ import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, fields, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
@@ -22,13 +23,15 @@ import psutil
 from rich.console import Console
 
 from raytx.actors.service import Service
+from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import small_disk
-from raytx.loadgen.chaos.load_process import LoadOptions, LoadProcess
+from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
+from raytx.loadgen.workloads.apps import APPEND, MIXED, example_app
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.settings import Settings, Transport, make_settings
@@ -46,6 +49,11 @@ END_WAIT_S_MAX = 120.0
 POLL_S = 0.02
 # Limit of each process of the deployment
 RSS_MB_MAX = 1_024
+# The counts of the check that the report shows
+SHOWN = (
+    *("serial_transactions", "serial_refusals", "serial_snapshots", "list_transactions"),
+    *("events_accepted", "events_too_late", "woken_by_event", "woken_without_event"),
+)
 # Few simulated failures of the services, so that the injected faults dominate
 SIMULATED: Mapping[str, Mapping[str, float]] = {
     "payment": {"decline": 0.02, "lose_reply": 0.002},
@@ -67,7 +75,10 @@ class ChaosOptions:
     rpc_percent: int = 0
     faults: str | None = None
     seed: int = 1
-    app: str
+    workload: str = "retail"
+    serializable: bool = False
+    flow: bool = False
+    app: str | None = None
     shards: int = 2
     concurrency: int = 128
     lines: str | None = "1-3"
@@ -75,21 +86,30 @@ class ChaosOptions:
     transport: Transport = Transport.DIRECT
     data: Path | None = None
 
+    @property
+    def app_path(self) -> str:
+        return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
+
+    @property
+    def has_flows(self) -> bool:
+        return self.flow or self.workload == MIXED
+
     def replay(self) -> str:
         """Return the command that repeats the run in a temporary directory."""
         flags = {field.name: getattr(self, field.name) or None for field in fields(self)}
         is_timed = not (self.zombies or self.partitions or self.failovers)
         flags["minutes"] = f"{self.minutes:g}" if is_timed else None
         flags["transport"] = None if self.transport is Transport.DIRECT else self.transport
+        flags["workload"] = None if self.workload == "retail" else self.workload
         flags["seed"], flags["data"] = self.seed, None
         words = ["raytx", "chaos"]
         for name, value in flags.items():
             if value is not None:
-                words += [f"--{name.replace('_', '-')}", str(value)]
+                words += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
         return shlex.join(words)
 
     def settings(self, **more: object) -> Settings:
-        services = load_app(self.app).by_service
+        services = load_app(self.app_path).by_service
         simulated = {
             name: {"seed": self.seed, **values}
             for name, values in SIMULATED.items()
@@ -221,7 +241,9 @@ class Campaign:
         self, fault: Fault, deployed: CliDeployment, histories: Path, console: Console
     ) -> None:
         options, data = fault.options, deployed.place.path
-        load = LoadOptions(
+        self._fault, self._histories, self._app = fault, histories, load_app(options.app_path)
+        self._isolates = any(service.is_serializable for service in self._app.services)
+        self._load_options = load = LoadOptions(
             data=str(data),
             histories=str(histories),
             run=new_run(),
@@ -229,12 +251,14 @@ class Campaign:
             orders=round((fault.seconds + 60) * ORDERS_PER_S),
             lines=options.lines,
             concurrency=options.concurrency,
+            workload=options.workload,
+            flows=options.has_flows,
+            snapshots=self._isolates or options.has_flows or options.workload == APPEND,
         )
         self.deployed, self.targets = deployed, Targets(data)
         self.load = LoadProcess(load, deployed.environment, deployed.command)
         self.view = ChaosView(console, fault.rounds, self.load)
         self.began_s = 0.0
-        self._fault, self._histories, self._app = fault, histories, load_app(options.app)
         self._history = HistoryWriter(histories / "chaos.jsonl", "chaos")
         self._rss_mb: dict[str, int] = {}
         self._report = ChaosReport(
@@ -242,7 +266,7 @@ class Campaign:
             replay=options.replay(),
             planned=fault.rounds,
             faults=self.view.faults,
-            terminal_s_max=terminal_s_max(self._app),
+            terminal_s_max=terminal_s_max(self._app) + (WAIT_MS / 1_000 if load.flows else 0),
         )
 
     def start(self) -> None:
@@ -284,16 +308,26 @@ class Campaign:
         memory = {f"rss_mb:{actor}": rss_mb for actor, rss_mb in self._rss_mb.items()}
         self._history.note(MEASURED, values=memory)
         report.terminal_s = self._wait_until_ended()
+        self._wait_until_unlocked()
         report.placed_s = time.monotonic() - self.began_s
         report.checks["online audit"] = audit(data, self._app)
         self.close()
         self.deployed.down()
         offline = audit(data, self._app)
         settle_ms = round(report.terminal_s_max * 1_000)
-        limits = replace(self._fault.limits, settle_ms=settle_ms, caps={"rss_mb:*": RSS_MB_MAX})
         history = read_history(sorted(self._histories.glob("*.jsonl")))
         self._fault.amend(history)
-        report.checks["history"] = check(history, data, self._app, limits, offline)
+        limits = replace(
+            self._fault.limits,
+            counts_min=dict.fromkeys(self._required_counts(), 1),
+            settle_ms=settle_ms,
+            caps={"rss_mb:*": RSS_MB_MAX},
+        )
+        report.checks["history"] = checked = check(history, data, self._app, limits, offline)
+        report.counts |= {name: checked.counts[name] for name in SHOWN if name in checked.counts}
+        if self._isolates:
+            report.counts["locks_left"] = offline.locks
+            report.failures += [f"{offline.locks} lock rows are left"] if offline.locks else []
         report.checks["offline audit"] = offline
         report.counts["operations"] = len(history.operations)
         report.counts["rss_mb_max"] = max(self._rss_mb.values(), default=0)
@@ -301,6 +335,19 @@ class Campaign:
         report.aborted_by_code = self.load.counts.aborted_by_code
         self._fault.verify(report)
         return report
+
+    def _required_counts(self) -> Iterator[str]:
+        """Yield the counts of the check that must not be 0, or else the run proves too little."""
+        load = self._load_options
+        # After a loss, the positions of the snapshots belong to another history of the database
+        if load.snapshots and not self._fault.options.lag_ms:
+            yield from ("serial_replays", "serial_snapshots")
+        if self._isolates:
+            yield from ("serial_replays", "serial_transactions")
+        if load.workload in (APPEND, MIXED):
+            yield "list_transactions"
+        if load.flows:
+            yield from ("woken_by_event", "woken_without_event")
 
     def _measure(self) -> None:
         """Record the memory of every actor, and restart the driver if it has exited."""
@@ -311,14 +358,26 @@ class Campaign:
             self._report.failures.append(failure)
             self.load.start()
 
+    def _wait_until_unlocked(self) -> None:
+        """Wait for the inquiries that remove the lock rows of late prepares."""
+        until_s = time.monotonic() + TERMINAL_S_MAX
+        for service in filter(attrgetter("is_serializable"), self._app.services):
+            while time.monotonic() < until_s:
+                snapshot = self.deployed.place.read_service(service.name)
+                with closing(service.reader(snapshot)) as reader:
+                    if not any(reader.locks()):
+                        break
+                time.sleep(POLL_S)
+
     def _wait_until_ended(self) -> float | None:
         healed_s = time.monotonic()
         self.load.drain()
         took_s = None
         while took_s is None and time.monotonic() - healed_s < END_WAIT_S_MAX:
             with closing(LogReader(self.deployed.place.read_log())) as log:
-                if log.open_count() == 0 and (self.load.drained or self.load.ended):
-                    took_s = time.monotonic() - healed_s
+                is_idle = log.open_count() == 0 and not log.sleeper_counts()
+            if is_idle and (self.load.drained or self.load.ended):
+                took_s = time.monotonic() - healed_s
             time.sleep(POLL_S)
         if not self.load.wait_drained(DRAIN_S_MAX):
             self._report.failures.append("the load driver did not get every outcome")

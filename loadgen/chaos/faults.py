@@ -105,7 +105,7 @@ class PlannedFaults(Fault):
     def __init__(self, options: ChaosOptions) -> None:
         minutes, kinds = options.minutes, possible_kinds(options)
         shards = [f"shard-{index}" for index in range(options.shards)]
-        actors = ["log", *load_app(options.app).by_service, *shards]
+        actors = ["log", *load_app(options.app_path).by_service, *shards]
         self._plan = make_plan(options.seed, minutes * 60, actors, kinds)
         super().__init__(options, len(self._plan.steps))
         self.seconds = minutes * 60
@@ -130,7 +130,7 @@ class PlannedFaults(Fault):
         return os.environ | {"RAY_testing_rpc_failure": json.dumps({self._PUSH_TASK: failure})}
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        app, settings = self.options.app, self.options.settings()
+        app, settings = self.options.app_path, self.options.settings()
         deployed = CliDeployment(data, app, settings, environment=self.environment())
         return stack.enter_context(deployed)
 
@@ -209,7 +209,7 @@ class Failovers(Fault):
         self._primary = stack.enter_context(PostgresServer(fsync="off", wal_keep_size="128MB"))
         self._standby = stack.enter_context(PostgresServer(empty=True))
         location = _temporary_location(url_of_all(self._primary, self._standby), stack)
-        deployed = CliDeployment(location, self.options.app, self.options.settings())
+        deployed = CliDeployment(location, self.options.app_path, self.options.settings())
         stack.enter_context(deployed)
         if self.options.lag_ms:
             done, pool = threading.Event(), stack.enter_context(ThreadPoolExecutor(1))
@@ -235,6 +235,10 @@ class Failovers(Fault):
 
     def amend(self, history: History) -> None:
         place = self.campaign.deployed.place
+        if self.options.lag_ms:
+            # They may rest on commits that were lost afterwards
+            history.snapshots.clear()
+            history.signals.clear()
         with closing(LogReader(place.read_log())) as log:
             decided_ms = {
                 one.record.transaction: one.at_ms
@@ -289,7 +293,7 @@ class KilledNodes(Fault):
         location = _temporary_location(stack.enter_context(PostgresServer()).url, stack)
         self._cluster = cluster = stack.enter_context(MachineCluster(options.nodes))
         self._deploy = partial(
-            CliDeployment, location, options.app, options.settings(), address=cluster.address
+            CliDeployment, location, options.app_path, options.settings(), address=cluster.address
         )
         for ip in cluster.workers:
             self._supervise(ip)
@@ -378,7 +382,7 @@ class _LostNodes(Fault):
     def _deploy(self, data: Path, command: Sequence[str] = ()) -> CliDeployment:
         return CliDeployment(
             data,
-            self.options.app,
+            self.options.app_path,
             self.options.settings(store_resource=STORE, shard_resource=SHARD),
             address=self._cluster.address,
             environment=self._cluster.environment,

@@ -10,12 +10,12 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import random
 import subprocess
 import sys
 import threading
 import time
-import zlib
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,16 +24,20 @@ from typing import Any
 
 import msgspec
 
+from raytx.loadgen.chaos.chaos_workload import (
+    ChaosClient,
+    ChaosWorkload,
+    EndlessFeed,
+    LoadOptions,
+    Probes,
+)
 from raytx.loadgen.chaos.inject import ray_kill
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
 from raytx.loadgen.clients.closed_loop import Driver
-from raytx.loadgen.clients.history import Call, HistoryWriter, RecordedClient
+from raytx.loadgen.clients.history import HistoryWriter
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
-from raytx.loadgen.workloads.workload import Answer, SeedDataFeed, Work, Workload
+from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import Handle
-from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
 
@@ -44,25 +48,7 @@ RAY_KILL_S_MAX = 10.0
 PATIENCE_S = 180.0
 SEED_CONCURRENCY = 8
 EXIT_FAILED = 3
-BASKETS = 10_000
-# Reserved orders, each of which is placed once, right after a kill
-PROBES = 10_000
-# One of so many SKUs is scarce, and has this fraction of the stock that is ordered
-SCARCE_ONE_IN, SCARCE_PART = 8, 200
-# One of so many orders is submitted twice, and one of so many is cancelled
-TWICE_ONE_IN, CANCELLED_ONE_IN = 40, 80
-
-
-class LoadOptions(msgspec.Struct, kw_only=True):
-    """The load; `orders` is a maximum. Every driver process writes a file in `histories`."""
-
-    data: str
-    histories: str
-    run: str
-    seed: int
-    orders: int
-    lines: str | None
-    concurrency: int
+SNAPSHOT_PAUSE_S = 0.1
 
 
 class Progress(msgspec.Struct):
@@ -225,8 +211,7 @@ class LoadWorker:
     ) -> None:
         self._client, self._options, self._life, self._out = client, options, life, out
         self._write_lock = threading.Lock()
-        shards, lines = client.deployment.settings.shards, parse_lines(options.lines)
-        self._workload = make_workload(options.run, options.seed, options.orders, lines)
+        shards, self._workload = client.deployment.settings.shards, ChaosWorkload(options)
         self._feed = EndlessFeed(self._workload, first.next)
         self._probes = Probes(self._workload, first.probe, shards)
         self._recoveries = RecoveryTimer(shards, self._on_recovery)
@@ -237,8 +222,9 @@ class LoadWorker:
     def run(self) -> None:
         drive = partial(Driver, self._port, patience_s=PATIENCE_S)
         if self._life == 1:
-            seed_data = SeedDataFeed(self._workload.run, scarce_seed_inputs(self._workload))
-            drive(seed_data, concurrency=SEED_CONCURRENCY).run()
+            drive(self._workload.opening(), concurrency=SEED_CONCURRENCY).run()
+        if self._options.snapshots:
+            threading.Thread(target=self._take_snapshots, name="snapshots", daemon=True).start()
         threading.Thread(target=self._listen, name="load-commands", daemon=True).start()
         with self._history:
             self._send(placing=True)
@@ -260,111 +246,30 @@ class LoadWorker:
         # The parent has exited
         os._exit(EXIT_FAILED)
 
+    def _take_snapshots(self) -> None:
+        draw = random.Random(f"{self._options.seed}/snapshots/{self._life}")
+        services = self._client.deployment.app.by_service
+        while not self._feed.draining:
+            time.sleep(SNAPSHOT_PAUSE_S)
+            end = self._feed.next + 1
+            in_flight = range(max(0, end - 1 - self._options.concurrency), end)
+            queries = self._workload.queries(in_flight, draw)
+            if not services.get("notification", services[queries[0][0]]).is_serializable:
+                # Its messages follow the commit, so a snapshot may lack them
+                queries = [query for query in queries if query[0] != "notification"]
+            self._port.take_snapshot(queries)
+
     def _on_recovery(self, kill: Kill, took_ms: float) -> None:
         self._send(recovered=kill.number, took_ms=round(took_ms, 3))
 
     def _progress(self, _tally: Tally, in_flight: int) -> None:
+        self._port.send_due_events()
         progress = Progress(self._feed.next, self._probes.taken, in_flight, dict(self._port.counts))
         self._send(progress=progress, settled=self._feed.take_settled())
 
     def _send(self, **message: Any) -> None:
         with self._write_lock:
             os.write(self._out, msgspec.json.encode(message) + b"\n")
-
-
-def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> Workload:
-    """Return the orders of a run, followed by the `PROBES`."""
-    baskets = make_baskets(min(orders, BASKETS), seed, lines)
-    return Workload(baskets, orders=orders + PROBES, run=run)
-
-
-def scarce_seed_inputs(workload: Workload) -> list[dict[str, Any]]:
-    """Return the seed data with too little stock of some SKUs, so that orders for them abort."""
-    inputs = workload.seed_inputs()
-    for seed in inputs:
-        for line in seed["stock"]:
-            if zlib.crc32(line["sku"].encode()) % SCARCE_ONE_IN == 0:
-                line["quantity"] = max(1, line["quantity"] // SCARCE_PART)
-    return inputs
-
-
-class EndlessFeed:
-    """A `Feed` of the orders from `first` on, without the probes, until `draining` is set."""
-
-    def __init__(self, workload: Workload, first: int) -> None:
-        self.next, self.draining = first, False
-        self._settled: deque[tuple[int, str, str]] = deque()
-        self._workload, self._end = workload, workload.orders - PROBES
-
-    def take(self) -> Work | None:
-        if self.draining or self.next >= self._end:
-            return None
-        self.next += 1
-        return self._workload.work(self.next - 1)
-
-    def again(self, number: int) -> Work:
-        return self._workload.work(number)
-
-    def settle(self, number: int, answer: Answer, code: str) -> None:
-        self._settled.append((number, answer.name, code))
-
-    def take_settled(self) -> list[tuple[int, str, str]]:
-        return [self._settled.popleft() for _ in range(len(self._settled))]
-
-
-class Probes:
-    """The reserved orders, which make a recovery time independent of when the next order is due."""
-
-    def __init__(self, workload: Workload, taken: int, shards: int) -> None:
-        self._workload, self.taken, self._shards = workload, taken, shards
-
-    def take(self, actor: str) -> Work | None:
-        """Return the next order that the actor takes part in; None when all are taken."""
-        while self.taken < PROBES:
-            self.taken += 1
-            work = self._workload.work(self._workload.orders - self.taken)
-            shard = f"shard-{partition_of_key(work.key) % self._shards}"
-            if actor == shard or not actor.startswith("shard-"):
-                return work
-        return None
-
-
-class ChaosClient:
-    """A driver's `Port` that records every request, and repeats or cancels some orders by key."""
-
-    def __init__(self, client: Client, history: HistoryWriter, recoveries: RecoveryTimer) -> None:
-        self._client, self._history, self._recoveries = client, history, recoveries
-        self._recorded = RecordedClient(client, history)
-        self._lock = threading.Lock()
-        self.counts: Counter[str] = Counter()
-
-    def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        handle = self._submit(saga, data, key)
-        draw = zlib.crc32(key.encode())
-        if draw % TWICE_ONE_IN == 0:
-            self._count("repeated")
-            self._submit(saga, data, key)
-        if draw % CANCELLED_ONE_IN == 1:
-            self._count("cancelled")
-            number = self._history.invoke(key, call=Call.CANCEL)
-            self._client.cancel(key=key).add_done_callback(partial(self._history.done, number))
-        return handle
-
-    def _submit(self, saga: str, data: Any, key: str) -> Handle:
-        began_ns = time.monotonic_ns()
-        handle = self._recorded.submit(saga, data, key=key)
-        handle.add_done_callback(partial(self._on_outcome, began_ns))
-        return handle
-
-    def _on_outcome(self, began_ns: int, handle: Handle) -> None:
-        # A refusal or a closed client proves no recovery
-        with suppress(RaytxError):
-            committed = handle.outcome(timeout_s=0).committed
-            self._recoveries.see(handle.key, began_ns, time.monotonic_ns(), committed=committed)
-
-    def _count(self, what: str) -> None:
-        with self._lock:
-            self.counts[what] += 1
 
 
 def _main(arguments: str) -> int:

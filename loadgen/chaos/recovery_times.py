@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, Kind
+from raytx.orchestrator.checkers.list_append import SIDES
 from raytx.orchestrator.core.ids import partition_of_key
 
-NEEDED_TO_COMMIT = frozenset({"inventory", "payment", "shipping", "database"})
+NEEDED_BY_ORDERS = frozenset({"inventory", "payment", "shipping", "database"})
+NEEDED_TO_COMMIT = NEEDED_BY_ORDERS | set(SIDES)
 # Without an outcome for this long after a kill, something hangs
 OUTCOME_S_MAX = 120.0
 
@@ -108,16 +110,26 @@ class RecoveryTimer:
         with self._lock:
             self._open = (*self._open, kill)
 
-    def see(self, key: str, began_ns: int, ended_ns: int, *, committed: bool) -> None:
+    def see(
+        self,
+        key: str,
+        began_ns: int,
+        ended_ns: int,
+        *,
+        committed: bool,
+        services: Container[str] = NEEDED_TO_COMMIT,
+    ) -> None:
         for kill in self._open:
-            if began_ns > kill.at_ns and self._needs(kill.actor, key, committed=committed):
+            if began_ns > kill.at_ns and self._needs(
+                kill.actor, key, services if committed else ()
+            ):
                 with self._lock:
                     is_first = kill in self._open
                     self._open = tuple(other for other in self._open if other != kill)
                 if is_first:
                     self._on_recovery(kill, (ended_ns - kill.at_ns) / 1e6)
 
-    def _needs(self, actor: str, key: str, *, committed: bool) -> bool:
+    def _needs(self, actor: str, key: str, services: Container[str]) -> bool:
         if actor.startswith("shard-"):
             return actor == f"shard-{partition_of_key(key) % self._shards}"
-        return actor == "log" or (committed and actor in NEEDED_TO_COMMIT)
+        return actor == "log" or actor in services

@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import Final
 
 from raytx.loadgen.checker.balances import Expected, NeverNegativeCheck, check_amounts, check_states
-from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, walk_rows
+from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events, walk_rows
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
 from raytx.loadgen.checker.replay import NO_STATES, StateBefore, check_replay
 from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.loadgen.checker.serializability import check_lists, check_serial
 from raytx.loadgen.checker.stores import Stores, Transactions, check_epochs, open_stores, read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.orchestrator.admin.audit import AuditReport, audit
@@ -37,6 +38,7 @@ class Limits:
 
     Attributes:
         duplicates_min: of the keys with several requests.
+        counts_min: of other counts of the report, by name.
         settle_ms: every transaction ends this soon after the last note `healed`, or after its
             start; None: not checked.
         caps: maximum of the values in the notes `measured`; the names may have * and ?.
@@ -47,6 +49,7 @@ class Limits:
     commits_min: int = 0
     aborts_min: int = 0
     duplicates_min: int = 0
+    counts_min: Mapping[str, int] = field(default_factory=dict)
     settle_ms: int | None = None
     caps: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int = 0
@@ -109,6 +112,7 @@ def check_enough(limits: Limits, report: CheckReport) -> None:
         "told_committed": limits.commits_min,
         "told_aborted": limits.aborts_min,
         "duplicates": limits.duplicates_min,
+        **limits.counts_min,
     }
     for name, least in wanted.items():
         if report.counts[name] < least:
@@ -182,12 +186,15 @@ def check_stores(
     check_amounts(check_answers(history, found, report), expected, found, report)
     check_liveness(history, found, limits.settle_ms, report)
     prefixes = NeverNegativeCheck(report)
-    decisions = DecisionCheck(found, stores.log.watermark_ms, report, clock_ms=limits.clock_ms)
+    decisions = DecisionCheck(found, stores.log.watermark_ms, app, report, clock_ms=limits.clock_ms)
     versions = VersionCheck(history.reads, report)
     walk_rows(stores.ledgers.items(), [decisions, prefixes, versions], report)
     prefixes.finish(stores.ledgers)
     versions.finish([name for name, ledger in stores.ledgers.items() if ledger.purged()])
     check_reads(history.reads, found, report)
+    check_events(history.signals, found, report)
+    check_serial(history, stores, found, app, report)
+    check_lists(history, report)
     if found.whole:
         check_states(expected, stores.ledgers, report)
     else:

@@ -13,6 +13,7 @@ from raytx.loadgen.clients.history import Call, History, Operation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 
 
@@ -140,6 +141,21 @@ def _check_unanswered(
     report.counts[f"unknown_{state}"] += 1
 
 
+def check_events(signals: Iterable[Operation], found: Transactions, report: CheckReport) -> None:
+    """Check K for events, one to a flow: an accepted one is in the log, and a late one is not."""
+    for signal in signals:
+        logged = found.by_key.get(signal.key)
+        is_stored = bool(logged and logged.flow and logged.flow.events)
+        if signal.outcome is Answer.COMMITTED:
+            report.counts["events_accepted"] += 1
+            if not is_stored:
+                report.add(Invariant.KEPT, signal.key, "its event was accepted, but is not logged")
+        elif signal.code == ErrorCode.TOO_LATE:
+            report.counts["events_too_late"] += 1
+            if is_stored:
+                report.add(Invariant.KEPT, signal.key, "its event was refused, but is logged")
+
+
 _APPLIED = frozenset({"COMMITTED", "DONE"})
 _HELD = frozenset({"PREPARED", "ASKED"})
 
@@ -172,8 +188,18 @@ class DecisionCheck:
     """
 
     def __init__(
-        self, found: Transactions, watermark_ms: int, report: CheckReport, *, clock_ms: int = 0
+        self,
+        found: Transactions,
+        watermark_ms: int,
+        app: App,
+        report: CheckReport,
+        *,
+        clock_ms: int = 0,
     ) -> None:
+        self._locking = {service.name for service in app.services if service.is_serializable}
+        self._after_abort = {
+            (saga.name, step.name) for saga in app.sagas for step in saga.steps if step.after_abort
+        }
         self._found, self._report, self._clock_ms = found.by_id, report, clock_ms
         self._purged_below = oldest_id(watermark_ms)
         self._service = ""
@@ -200,15 +226,21 @@ class DecisionCheck:
         self._previous = key
 
     def _check_decision(self, service: str, row: LedgerRow, logged: Logged) -> None:
-        if row.state in _APPLIED and not logged.committed:
+        commits, says = logged.commits(row.step), f"the log says {logged}"
+        if logged.committed and not commits:
+            says += " without this step"
+        if (logged.saga, row.step) in self._after_abort and not commits:
+            if not logged.aborted:
+                self._violation(Invariant.ATOMIC, service, row, says)
+        elif row.state in _APPLIED and not commits:
             invariant = Invariant.KEPT if logged.aborted else Invariant.ATOMIC
-            self._violation(invariant, service, row, f"the log says {logged}")
-        elif row.state in ("ROLLED_BACK", "REFUSED") and logged.committed:
-            self._violation(Invariant.ATOMIC, service, row, f"the log says {logged}")
+            self._violation(invariant, service, row, says)
+        elif row.state in ("ROLLED_BACK", "REFUSED", "ASKED") and commits:
+            self._violation(Invariant.ATOMIC, service, row, says)
         elif row.state == "ROLLED_BACK" and logged.decision is None:
             self._violation(Invariant.ATOMIC, service, row, "nothing was decided")
-        elif row.state == "ASKED" and logged.committed:
-            self._violation(Invariant.ATOMIC, service, row, f"the log says {logged}")
+        elif logged.flow and row.step not in logged.flow.steps and service not in self._locking:
+            self._violation(Invariant.LEGAL, service, row, "no record of its flow has the step")
         elif (
             row.state in _HELD
             and logged.ended_ms

@@ -86,6 +86,9 @@ def check_replay(
     """Replay every ledger of at most `rows_max` rows that can be replayed; compare the states."""
     for name, ledger in ledgers.items():
         service = app.by_service[name]
+        if service.is_serializable:
+            # Serial replay checks it
+            continue
         if service.has_own_tables:
             report.left_out.append(f"replay of {name}: {OWN_TABLES}")
         elif not isinstance(service, Service) or any(

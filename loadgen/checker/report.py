@@ -26,8 +26,9 @@ class Invariant(StrEnum):
     EXACTLY_ONCE = "X", "effects are unique; an unknown request applied once or not at all"
     LEGAL = "M", "all state transitions are legal"
     ISOLATED = "I", "no reader saw held goods or money as available, or an aborted order sold"
-    ACYCLIC = "G", "no cycle of dependencies between a service's transitions and its readers"
-    NO_ORPHAN = "H", "nothing is held without an open transaction"
+    ACYCLIC = "G", "no cycle of dependencies between transactions and readers, and no lost write"
+    SERIAL = "S", "results, refusals, snapshots and states equal a serial run in the log's order"
+    NO_ORPHAN = "H", "nothing is held or locked without an open transaction"
     LIVE = "L", "every transaction ended within the time limit after the last fault"
     FENCED = "F", "epochs only rise"
     REPLAYED = "R", "the state equals a replay of the ledger"
@@ -135,7 +136,7 @@ class CheckReport(msgspec.Struct):
         examined = ", ".join(
             f"{name.replace('_', ' ')} {count:,}" for name, count in self.counts.items()
         )
-        notes = [f"[dim]not checked: {text}[/dim]" for text in self.left_out]
+        notes = [f"[dim]not checked: {escape(text)}[/dim]" for text in self.left_out]
         if self.ok:
             head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants hold"
             return Group(head, f"[dim]{examined}[/dim]", *notes)

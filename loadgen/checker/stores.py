@@ -25,6 +25,9 @@ from raytx.orchestrator.core.records import (
     Ended,
     Parked,
     Resolved,
+    Signalled,
+    Staged,
+    Woken,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
@@ -110,6 +113,42 @@ def open_stores(data_dir: Path, app: App) -> Iterator[Stores]:
 OnDecided = Callable[[Begun, Decision], None]
 
 
+class FlowFacts(msgspec.Struct):
+    """What a flow's records say about its steps and waits.
+
+    Each method applies a record, and returns why it is illegal, or an empty text.
+    """
+
+    stages: int = 0
+    # All that may have a ledger row, except locking steps of an aborted or earlier execution
+    steps: set[str] = set()
+    # Once it has committed: the steps that commit, and those that are performed afterwards
+    commits: set[str] = set()
+    # (event, item) of the wait that it sleeps in, and of the events that are stored
+    wait: tuple[str, str] | None = None
+    events: set[tuple[str, str]] = set()
+
+    def stage(self, record: Staged) -> str:
+        is_next = record.number == self.stages and self.wait is None
+        self.stages = record.number + 1
+        self.steps.update(step.name for step in record.steps)
+        self.wait = None if record.wait is None else (record.wait.event, record.wait.item)
+        return "" if is_next else f"stage {record.number} is not the next one, or the flow sleeps"
+
+    def signal(self, record: Signalled) -> str:
+        is_new = (record.event, record.item) not in self.events
+        self.events.add((record.event, record.item))
+        return "" if is_new else "the event is stored already"
+
+    def wake(self, record: Woken, *, is_cancelled: bool) -> str:
+        wait, self.wait = self.wait, None
+        if wait is None or record.stage != self.stages - 1:
+            return f"its flow does not sleep in stage {record.stage}"
+        if not is_cancelled and record.by_event != (wait in self.events):
+            return "it has no event" if record.by_event else "its event had arrived in time"
+        return ""
+
+
 class Logged(msgspec.Struct, gc=False):
     """One transaction by its records; times are the log's own, Unix ms, 0: not yet."""
 
@@ -126,6 +165,7 @@ class Logged(msgspec.Struct, gc=False):
     resolved: frozenset[str] = frozenset()
     # Whether it ended while the stores were being opened
     moving: bool = False
+    flow: FlowFacts | None = None
 
     @property
     def committed(self) -> bool:
@@ -134,6 +174,10 @@ class Logged(msgspec.Struct, gc=False):
     @property
     def aborted(self) -> bool:
         return self.decision is Decision.ABORT
+
+    def commits(self, step: str) -> bool:
+        """Return whether the step must take effect; a flow commits without its abandoned steps."""
+        return self.committed and (self.flow is None or step in self.flow.commits)
 
     def __str__(self) -> str:
         if self.decision is None:
@@ -214,12 +258,20 @@ class _Reading:
                 self._illegal(record.transaction, stored, "its transaction never began")
         elif known.ended_ms and not (known.resolved and isinstance(record, (Parked, Act))):
             self._illegal(record.transaction, stored, "its transaction has ended already")
-        elif isinstance(record, Decided):
+        else:
+            self._advance(known, stored)
+
+    def _advance(self, known: Logged, stored: StoredRecord) -> None:
+        record = stored.record
+        if isinstance(record, Decided):
             self._decided(known, record, stored)
         elif isinstance(record, Ended):
             self._ended(known, stored)
         elif isinstance(record, (Parked, Resolved)):
             self._parked(known, record, stored)
+        elif isinstance(record, (Staged, Woken, Signalled)):
+            if problem := self._flow_record(known, record):
+                self._illegal(record.transaction, stored, problem)
         elif isinstance(record, CancelledKey):
             self._illegal(
                 record.transaction,
@@ -237,6 +289,7 @@ class _Reading:
         saga = self._sagas.setdefault(record.saga, record.saga)
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
+        logged.flow = FlowFacts() if record.is_flow else None
         other = self.found.by_key.setdefault(record.key, logged)
         if other is not logged:
             text = f"key {record.key!r} is bound to {other.transaction} and to {transaction}"
@@ -275,7 +328,22 @@ class _Reading:
             self._report.add(Invariant.DECIDED, known.transaction, text)
             return
         known.decision, known.decided_ms = record.decision, stored.at_ms
+        if known.flow is not None and record.flow is not None:
+            performs = {step.name for step in record.flow.performs}
+            known.flow.steps |= performs | {step.name for step in record.flow.locking}
+            known.flow.commits = performs | set(record.commits or ())
         self._on_decided(self._undecided.pop(known.transaction), record.decision)
+
+    def _flow_record(self, known: Logged, record: Staged | Woken | Signalled) -> str:
+        """Apply a record of a flow; return why it is illegal, if it is."""
+        if known.flow is None:
+            return "its transaction is not a flow"
+        if isinstance(record, Woken):
+            self._report.counts["woken_by_event" if record.by_event else "woken_without_event"] += 1
+            return known.flow.wake(record, is_cancelled=known.decision is not None)
+        if known.decision is not None:
+            return f"its transaction is {known} already"
+        return known.flow.stage(record) if isinstance(record, Staged) else known.flow.signal(record)
 
     def _parked(self, known: Logged, record: Parked | Resolved, stored: StoredRecord) -> None:
         """Apply an operator's record, which may only confirm the decision."""

@@ -19,7 +19,7 @@ import itertools
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import StrEnum
 from functools import partial
@@ -29,6 +29,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from raytx.loadgen.workloads.workload import Answer
+from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, Outcome
 from raytx.orchestrator.deploy.attachment import Deployment
@@ -45,6 +46,8 @@ class Call(StrEnum):
     SUBMIT = "submit"
     LOOKUP = "lookup"
     CANCEL = "cancel"
+    # Sends an event to a flow; it is ok if the event was accepted
+    SIGNAL = "signal"
 
 
 class Event(msgspec.Struct, tag_field="type", omit_defaults=True, gc=False):
@@ -73,11 +76,14 @@ class Invoke(Event, tag="invoke", kw_only=True, gc=False):
     call: Call = Call.SUBMIT
     saga: str = ""
     asked: dict[str, int] = {}
+    # Only where the checker judges by the callers' observations, like `Ok.results`
+    input: Any = None
 
 
 class Ok(Event, tag="ok", kw_only=True, gc=False):
     number: int
     transaction: str
+    results: dict[str, Any] | None = None
 
 
 class Fail(Event, tag="fail", kw_only=True, gc=False):
@@ -109,6 +115,14 @@ class Read(Event, tag="read", kw_only=True):
     phases: dict[str, str] = {}
 
 
+class Snapshot(Event, tag="snapshot", kw_only=True):
+    """The answers of `client.snapshot`, which was called at `began_us`, and its position."""
+
+    began_us: int
+    sequence: int
+    answers: list[QueryAnswer]
+
+
 class Note(Event, tag="note", kw_only=True):
     """Something that happened during the run: killed, recovered, healed, measured."""
 
@@ -117,14 +131,14 @@ class Note(Event, tag="note", kw_only=True):
     values: dict[str, int] = {}
 
 
-Line = Opened | Closed | Invoke | Ok | Fail | Unknown | Read | Note
+Line = Opened | Closed | Invoke | Ok | Fail | Unknown | Read | Snapshot | Note
 
 
 class Operation(msgspec.Struct, gc=False):
     """One request and its outcome, which is UNKNOWN if the history has no last event for it.
 
-    `transaction` is empty if the client got none. Times are Unix ms; `ended_ms` is 0 without a last
-    event.
+    `transaction` is empty if the client got none. Times are Unix ms, and µs of the monotonic
+    clock; the end is 0 without a last event.
     """
 
     process: str
@@ -137,6 +151,10 @@ class Operation(msgspec.Struct, gc=False):
     transaction: str = ""
     code: str = ""
     ended_ms: int = 0
+    invoked_us: int = 0
+    ended_us: int = 0
+    input: Any = None
+    results: dict[str, Any] | None = None
 
 
 class History(msgspec.Struct):
@@ -150,6 +168,8 @@ class History(msgspec.Struct):
     reads: list[Read] = msgspec.field(default_factory=list)
     notes: list[Note] = msgspec.field(default_factory=list)
     killed: list[str] = msgspec.field(default_factory=list)
+    signals: list[Operation] = msgspec.field(default_factory=list)
+    snapshots: list[Snapshot] = msgspec.field(default_factory=list)
 
     def noted(self, what: str) -> list[Note]:
         return [note for note in self.notes if note.what == what]
@@ -193,15 +213,21 @@ class HistoryWriter:
         call: Call = Call.SUBMIT,
         saga: str = "",
         asked: Mapping[str, int] | None = None,
+        data: Any = None,
     ) -> int:
         """Record a request that is about to be sent; return the number for its last event."""
         number = next(self._numbers)
         values = dict(asked or {})
-        self._add(Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values))
+        self._add(
+            Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values, input=data)
+        )
+        if data is not None:
+            # If a kill lost this line, a retry would seem to have begun after its own commit
+            self.flush()
         return number
 
-    def ok(self, number: int, transaction: str) -> None:
-        self._add(Ok(*_now(), number=number, transaction=transaction))
+    def ok(self, number: int, transaction: str, results: dict[str, Any] | None = None) -> None:
+        self._add(Ok(*_now(), number=number, transaction=transaction, results=results))
 
     def fail(self, number: int, code: str, transaction: str = "") -> None:
         """Record that the request has no effect: aborted with a transaction, else refused."""
@@ -210,7 +236,7 @@ class HistoryWriter:
     def unknown(self, number: int, code: str = "") -> None:
         self._add(Unknown(*_now(), number=number, code=code))
 
-    def done(self, number: int, handle: DoneHandle) -> None:
+    def done(self, number: int, handle: DoneHandle, *, with_results: bool = False) -> None:
         try:
             outcome = handle.outcome(timeout_s=0)
         except DefiniteError as error:
@@ -219,7 +245,8 @@ class HistoryWriter:
             self.unknown(number, error.code)
         else:
             if outcome.committed:
-                self.ok(number, outcome.transaction)
+                has_results = with_results and outcome.has_results
+                self.ok(number, outcome.transaction, outcome.results if has_results else None)
             else:
                 self.fail(number, outcome.code, outcome.transaction)
 
@@ -234,6 +261,9 @@ class HistoryWriter:
         self._add(
             Read(*_now(), service=service, held=dict(held), books=dict(books), phases=dict(phases))
         )
+
+    def snapshot(self, began_us: int, sequence: int, answers: list[QueryAnswer]) -> None:
+        self._add(Snapshot(*_now(), began_us=began_us, sequence=sequence, answers=answers))
 
     def note(self, what: str, about: str = "", values: Mapping[str, int] | None = None) -> None:
         """Record an event of the run, such as `healed`, or `recovered` with an actor's name."""
@@ -311,6 +341,8 @@ class _Reading:
                 self._invoke(line)
             elif isinstance(line, Read):
                 self._history.reads.append(line)
+            elif isinstance(line, Snapshot):
+                self._history.snapshots.append(line)
             elif isinstance(line, Note):
                 self._history.notes.append(line)
             else:
@@ -319,8 +351,10 @@ class _Reading:
     def _invoke(self, line: Invoke) -> None:
         saga = self._texts.setdefault(line.saga, line.saga)
         operation = Operation(self._process, line.call, line.key, saga, line.asked, line.wall_ms)
+        operation.invoked_us, operation.input = line.mono_us, line.input
         self._open[line.number] = operation
-        self._history.operations.append(operation)
+        history = self._history
+        (history.signals if line.call is Call.SIGNAL else history.operations).append(operation)
 
     def _close(self, line: Ok | Fail | Unknown) -> None:
         operation = self._open.pop(line.number, None)
@@ -329,9 +363,10 @@ class _Reading:
                 ErrorCode.INVALID_INPUT,
                 f"history: operation {line.number} of {self._process!r} ends, but has not begun",
             )
-        operation.ended_ms = line.wall_ms
+        operation.ended_ms, operation.ended_us = line.wall_ms, line.mono_us
         if isinstance(line, Ok):
             operation.outcome, operation.transaction = Answer.COMMITTED, line.transaction
+            operation.results = line.results
             return
         operation.code = self._texts.setdefault(line.code, line.code)
         if isinstance(line, Fail):
@@ -381,10 +416,15 @@ def _now() -> tuple[int, int]:
 
 
 class RecordedClient:
-    """A driver's `Port` that records every request and its outcome in the history."""
+    """A driver's `Port` that records every request and its outcome in the history.
 
-    def __init__(self, client: Client, history: HistoryWriter) -> None:
-        self._client, self.history = client, history
+    For the `observed` sagas it records the input and the results too.
+    """
+
+    def __init__(
+        self, client: Client, history: HistoryWriter, observed: Container[str] = ()
+    ) -> None:
+        self._client, self.history, self._observed = client, history, observed
 
     @property
     def deployment(self) -> Deployment:
@@ -396,7 +436,10 @@ class RecordedClient:
             if isinstance(data, dict) and CHECKED_FIELD in data
             else None
         )
-        number = self.history.invoke(key, saga=saga, asked=asked)
+        is_observed = saga in self._observed
+        number = self.history.invoke(
+            key, saga=saga, asked=asked, data=data if is_observed else None
+        )
         try:
             handle = self._client.submit(saga, data, key=key)
         except DefiniteError as error:
@@ -406,7 +449,7 @@ class RecordedClient:
             self.history.unknown(number, error.code)
             raise
         # Registered before the driver's callback: the driver counts only outcomes that are recorded
-        handle.add_done_callback(partial(self.history.done, number))
+        handle.add_done_callback(partial(self.history.done, number, with_results=is_observed))
         return handle
 
 

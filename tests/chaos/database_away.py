@@ -21,9 +21,9 @@ from contextlib import ExitStack, closing, contextmanager
 
 from raytx import connect
 from raytx.loadgen.chaos.campaign import CliDeployment
+from raytx.loadgen.chaos.chaos_workload import make_workload
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import full_disk, small_disk
-from raytx.loadgen.chaos.load_process import make_workload
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from raytx.loadgen.load import connected
-from raytx.loadgen.load_plan import SHOP_APP, LoadPlan, Prepared
+from raytx.loadgen.load_plan import LoadPlan, Prepared
 from raytx.loadgen.place import load_seed_data
+from raytx.loadgen.workloads.apps import SHOP_APP
 from raytx.loadgen.workloads.retail import make_baskets
 from raytx.loadgen.workloads.workload import OrderFeed, Workload, new_run
 from raytx.orchestrator.admin.audit import audit

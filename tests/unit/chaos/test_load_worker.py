@@ -8,6 +8,17 @@ from collections import Counter
 import pytest
 
 from raytx.loadgen.chaos.campaign import ChaosOptions
+from raytx.loadgen.chaos.chaos_workload import (
+    CANCELLED_ONE_IN,
+    PROBES,
+    TWICE_ONE_IN,
+    ChaosClient,
+    ChaosWorkload,
+    EndlessFeed,
+    LoadOptions,
+    Probes,
+    scarce_seed_inputs,
+)
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, Kind
 from raytx.loadgen.chaos.faults import (
@@ -18,31 +29,22 @@ from raytx.loadgen.chaos.faults import (
     Zombies,
     choose_fault,
 )
-from raytx.loadgen.chaos.load_process import (
-    CANCELLED_ONE_IN,
-    PROBES,
-    TWICE_ONE_IN,
-    ChaosClient,
-    EndlessFeed,
-    OutcomeCounts,
-    Probes,
-    make_workload,
-    scarce_seed_inputs,
-)
+from raytx.loadgen.chaos.load_process import OutcomeCounts
 from raytx.loadgen.chaos.recovery_times import RecoveryTimer
 from raytx.loadgen.clients.history import Answer as Heard
 from raytx.loadgen.clients.history import Call, HistoryWriter, read_history
-from raytx.loadgen.workloads.retail import LineRange
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.core.settings import Transport
 from raytx.orchestrator.errors import DefiniteError
 
+LOAD = LoadOptions(data="", histories="", run="run", seed=3, orders=50, lines="1-2", concurrency=1)
+
 
 @pytest.fixture(scope="module")
 def workload():
-    return make_workload("run", 3, 50, LineRange(1, 2))
+    return ChaosWorkload(LOAD)
 
 
 class Handle:
@@ -85,7 +87,7 @@ def key_with(one_in, rest):
 
 
 def test_every_life_of_a_driver_places_the_same_orders_under_the_same_keys(workload):
-    again = make_workload("run", 3, 50, LineRange(1, 2))
+    again = ChaosWorkload(LOAD)
     assert [workload.work(n) for n in range(50)] == [again.work(n) for n in range(50)]
     feed = EndlessFeed(workload, 48)
     # The rest are probes
@@ -122,11 +124,13 @@ def test_a_probe_is_an_order_that_nobody_else_places_and_fits_the_shard(workload
 
 def test_the_books_leave_too_little_of_some_goods(workload):
     enough = {
-        line["sku"]: line["quantity"] for books in workload.seed_inputs() for line in books["stock"]
+        line["sku"]: line["quantity"]
+        for books in workload.shop.seed_inputs()
+        for line in books["stock"]
     }
     scarce = {
         line["sku"]: line["quantity"]
-        for books in scarce_seed_inputs(workload)
+        for books in scarce_seed_inputs(workload.shop)
         for line in books["stock"]
     }
     short = [sku for sku, quantity in scarce.items() if quantity < enough[sku]]

@@ -1,0 +1,272 @@
+"""What the driver of a chaos run sends: transactions, probes, retries, cancels, events, snapshots.
+
+Everything follows from a transaction's number or key, so a restarted driver repeats it exactly.
+"""
+
+from __future__ import annotations
+
+import heapq
+import random
+import threading
+import time
+import zlib
+from collections import Counter, deque
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from raytx.actors.service import Refused
+from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
+from raytx.loadgen.clients.history import Call, HistoryWriter, RecordedClient
+from raytx.loadgen.workloads.appends import Appends
+from raytx.loadgen.workloads.apps import APPEND, MIXED
+from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
+from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, SeedDataFeed, Work, Workload
+from raytx.orchestrator.checkers.list_append import FLOW, SIDES
+from raytx.orchestrator.checkers.serial_replay import QueryAnswer
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.handle import Handle
+from raytx.orchestrator.core.ids import partition_of_key
+from raytx.orchestrator.errors import DefiniteError, RaytxError
+
+BASKETS = 10_000
+# Reserved orders, each of which is placed once, right after a kill
+PROBES = 10_000
+# One of so many SKUs is scarce, and has this fraction of the stock that is ordered
+SCARCE_ONE_IN, SCARCE_PART = 8, 200
+# One of so many orders is submitted twice, and one of so many is cancelled
+TWICE_ONE_IN, CANCELLED_ONE_IN = 40, 80
+# One of so many flows waits for an event, for at most this long
+WAITS_ONE_IN, WAIT_MS = 32, 1_500
+# When the event is sent after the submit: before the wait, during it, as it ends, late, or never
+EVENT_DELAYS_S = (0.0, 0.0, 0.5, 0.5, 1.2, 1.5, 3.0, None)
+# By flow: the field of its input that makes it wait, and its event
+_WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
+# Orders and lists that one snapshot reads
+SNAPSHOT_ORDERS, SNAPSHOT_LISTS = 4, 12
+
+# A service, one of its queries, and the request
+Query = tuple[str, str, Any]
+
+
+class LoadOptions(msgspec.Struct, kw_only=True):
+    """The load; `orders` is a maximum. Every driver process writes a file in `histories`."""
+
+    data: str
+    histories: str
+    run: str
+    seed: int
+    orders: int
+    lines: str | None
+    concurrency: int
+    workload: str = "retail"
+    flows: bool = False
+    snapshots: bool = False
+
+
+class ChaosWorkload:
+    """The transactions of a run by number, followed by the `PROBES`; `mixed` alternates kinds."""
+
+    def __init__(self, options: LoadOptions) -> None:
+        self.run, self.orders, self._flows = options.run, options.orders + PROBES, options.flows
+        self.shop = self.lists = None
+        if options.workload != APPEND:
+            lines = parse_lines(options.lines)
+            self.shop = make_workload(self.run, options.seed, options.orders, lines)
+        if options.workload in (APPEND, MIXED):
+            seed, flows = options.seed, options.flows
+            self.lists = Appends(orders=self.orders, run=self.run, seed=seed, flow=flows)
+        self._sources = [source for source in (self.shop, self.lists) if source]
+
+    def opening(self) -> SeedDataFeed:
+        return SeedDataFeed(self.run, scarce_seed_inputs(self.shop) if self.shop else [])
+
+    def work(self, number: int) -> Work:
+        work = self._sources[number % len(self._sources)].work(number)
+        is_probe = number >= self.orders - PROBES
+        if self._flows and work.saga in _WAITS and not is_probe:
+            waits = _draw(work.key, "wait") % WAITS_ONE_IN == 0
+            work.input.update({_WAITS[work.saga][0]: WAIT_MS} if waits else {})
+        return work
+
+    def queries(self, numbers: range, draw: random.Random) -> list[Query]:
+        """Return queries of data that the transactions with these numbers change."""
+        found: list[Query] = []
+        for number in draw.choices(numbers, k=SNAPSHOT_ORDERS) if self.shop else ():
+            order = self.work(number - number % len(self._sources)).input
+            lookup = {"order_id": order["order_id"]}
+            found += [
+                ("inventory", "stock", {"sku": order["lines"][0]["sku"]}),
+                ("inventory", "order", lookup),
+                ("payment", "balance", {"account": order["customer"]}),
+                ("shipping", "shipment", lookup),
+                ("notification", "outbox", lookup),
+            ]
+        if self.lists:
+            keys = draw.sample(self.lists.keys_in_use(draw.choice(numbers)), SNAPSHOT_LISTS)
+            found += [
+                (side, "read", {"keys": [key for at, key in keys if at == side]}) for side in SIDES
+            ]
+        return found
+
+
+def _draw(key: str, what: str) -> int:
+    return random.Random(f"{key}/{what}").getrandbits(32)
+
+
+def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> Workload:
+    """Return the orders of a run, followed by the `PROBES`."""
+    baskets = make_baskets(min(orders, BASKETS), seed, lines)
+    return Workload(baskets, orders=orders + PROBES, run=run)
+
+
+def scarce_seed_inputs(workload: Workload) -> list[dict[str, Any]]:
+    """Return the seed data with too little stock of some SKUs, so that orders for them abort."""
+    inputs = workload.seed_inputs()
+    for seed in inputs:
+        for line in seed["stock"]:
+            if zlib.crc32(line["sku"].encode()) % SCARCE_ONE_IN == 0:
+                line["quantity"] = max(1, line["quantity"] // SCARCE_PART)
+    return inputs
+
+
+class EndlessFeed:
+    """A `Feed` of the orders from `first` on, without the probes, until `draining` is set."""
+
+    def __init__(self, workload: ChaosWorkload, first: int) -> None:
+        self.next, self.draining = first, False
+        self._settled: deque[tuple[int, str, str]] = deque()
+        self._workload, self._end = workload, workload.orders - PROBES
+
+    def take(self) -> Work | None:
+        if self.draining or self.next >= self._end:
+            return None
+        self.next += 1
+        return self._workload.work(self.next - 1)
+
+    def again(self, number: int) -> Work:
+        return self._workload.work(number)
+
+    def settle(self, number: int, answer: Answer, code: str) -> None:
+        self._settled.append((number, answer.name, code))
+
+    def take_settled(self) -> list[tuple[int, str, str]]:
+        return [self._settled.popleft() for _ in range(len(self._settled))]
+
+
+class Probes:
+    """The reserved orders, which make a recovery time independent of when the next order is due."""
+
+    def __init__(self, workload: ChaosWorkload, taken: int, shards: int) -> None:
+        self._workload, self.taken, self._shards = workload, taken, shards
+
+    def take(self, actor: str) -> Work | None:
+        """Return the next order that the actor takes part in; None when all are taken."""
+        while self.taken < PROBES:
+            self.taken += 1
+            work = self._workload.work(self._workload.orders - self.taken)
+            shard = f"shard-{partition_of_key(work.key) % self._shards}"
+            if actor in ("log", "database", shard, *_services_of(work.saga, work.input)):
+                return work
+        return None
+
+
+def _services_of(saga: str, data: Any) -> Collection[str]:
+    """Return the services without which the transaction cannot commit."""
+    if saga in Appends.orders_are:
+        return {"database", *(operation["service"] for operation in data["operations"])}
+    return NEEDED_BY_ORDERS
+
+
+class ChaosClient:
+    """A driver's `Port` that records every request, and repeats or cancels some orders by key."""
+
+    def __init__(self, client: Client, history: HistoryWriter, recoveries: RecoveryTimer) -> None:
+        self._client, self._history, self._recoveries = client, history, recoveries
+        self._recorded = RecordedClient(client, history, Appends.orders_are)
+        self._lock = threading.Lock()
+        self.counts: Counter[str] = Counter()
+        # The monotonic time, key and name of the events that are still to be sent
+        self._events: list[tuple[float, str, str]] = []
+
+    def submit(self, saga: str, data: Any, *, key: str) -> Handle:
+        handle = self._submit(saga, data, key)
+        draw = zlib.crc32(key.encode())
+        if draw % TWICE_ONE_IN == 0:
+            self._count("repeated")
+            self._submit(saga, data, key)
+        if draw % CANCELLED_ONE_IN == 1:
+            self._count("cancelled")
+            number = self._history.invoke(key, call=Call.CANCEL)
+            self._client.cancel(key=key).add_done_callback(partial(self._history.done, number))
+        if saga in _WAITS and _WAITS[saga][0] in data:
+            self._plan_event(key, _WAITS[saga][1])
+        return handle
+
+    def send_due_events(self) -> None:
+        due = []
+        with self._lock:
+            while self._events and self._events[0][0] <= time.monotonic():
+                due.append(heapq.heappop(self._events))
+        for _, key, event in due:
+            self._signal(key, event)
+
+    def take_snapshot(self, queries: list[Query]) -> None:
+        """Record a snapshot; one that fails because of a fault shows nothing, and is left out."""
+        began_us = time.monotonic_ns() // 1_000
+        try:
+            taken = self._client.snapshot({str(n): query for n, query in enumerate(queries)})
+            answers = taken.answer()
+        except RaytxError as error:
+            self._count(f"snapshots failed with {error.code}")
+            return
+        found = [
+            QueryAnswer(*query, None, answer.code)
+            if isinstance(answer, Refused)
+            else QueryAnswer(*query, answer)
+            for query, answer in zip(queries, answers.values(), strict=True)
+        ]
+        self._history.snapshot(began_us, taken.position, found)
+
+    def _plan_event(self, key: str, event: str) -> None:
+        delay_s = EVENT_DELAYS_S[_draw(key, "delay") % len(EVENT_DELAYS_S)]
+        if delay_s == 0:
+            self._signal(key, event)
+        elif delay_s is not None:
+            with self._lock:
+                heapq.heappush(self._events, (time.monotonic() + delay_s, key, event))
+
+    def _signal(self, key: str, event: str) -> None:
+        number = self._history.invoke(key, call=Call.SIGNAL)
+        verdict = {"approved": _draw(key, "verdict") % 4 > 0}
+        sent = self._client.signal(event, verdict, key=key, wait_ms=WAIT_MS)
+        sent.add_done_callback(partial(self._on_signalled, number))
+
+    def _on_signalled(self, number: int, sent: Any) -> None:
+        try:
+            self._history.ok(number, sent.answer(timeout_s=0))
+        except DefiniteError as error:
+            self._history.fail(number, error.code)
+        except RaytxError as error:
+            self._history.unknown(number, error.code)
+
+    def _submit(self, saga: str, data: Any, key: str) -> Handle:
+        began_ns = time.monotonic_ns()
+        handle = self._recorded.submit(saga, data, key=key)
+        handle.add_done_callback(partial(self._on_outcome, began_ns, _services_of(saga, data)))
+        return handle
+
+    def _on_outcome(self, began_ns: int, services: Collection[str], handle: Handle) -> None:
+        # A refusal or a closed client proves no recovery
+        with suppress(RaytxError):
+            committed = handle.outcome(timeout_s=0).committed
+            self._recoveries.see(
+                handle.key, began_ns, time.monotonic_ns(), committed=committed, services=services
+            )
+
+    def _count(self, what: str) -> None:
+        with self._lock:
+            self.counts[what] += 1

@@ -1,0 +1,18 @@
+"""The app of `raytx chaos --workload mixed`: the shop and the lists in one deployment."""
+
+from raytx.actors.shop import flow
+from raytx.orchestrator.checkers import list_append
+from raytx.orchestrator.runtime.app import App
+
+
+def _with_lists(shop: App) -> App:
+    lists = list_append.app
+    return App(
+        services=[*shop.services, *lists.services],
+        sagas=[*shop.sagas, *lists.sagas],
+        opening=shop.opening,
+    )
+
+
+app = _with_lists(flow.app)
+serializable_app = _with_lists(flow.serializable_app)

@@ -1,0 +1,120 @@
+"""Run the checkers of `raytx.orchestrator.checkers` on a run's history and stores.
+
+S is serial replay, for apps with serializable services and for runs with snapshots. G includes the
+black-box check of the workload `append`, which reads nothing but the history.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final
+
+from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.loadgen.checker.stores import Stores, Transactions
+from raytx.loadgen.clients.history import History, Operation, Snapshot
+from raytx.loadgen.workloads.workload import Answer
+from raytx.orchestrator.checkers.list_append import (
+    SIDES,
+    Observed,
+    Read,
+    check_appends,
+    operations_of,
+)
+from raytx.orchestrator.checkers.serial_replay import TakenSnapshot, replay_serially
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerRow
+
+_COMMITTED: Final = {Answer.COMMITTED: True, Answer.ABORTED: False}
+
+
+def check_serial(
+    history: History, stores: Stores, found: Transactions, app: App, report: CheckReport
+) -> None:
+    """Check S. A compensating service is replayed only as far as its snapshots need that.
+
+    Its refusals and its final state are not compared, because they may rest on holds.
+    """
+    serializable = [service.name for service in app.services if service.is_serializable]
+    queried = {answer.service for one in history.snapshots for answer in one.answers}
+    if not serializable and not queried:
+        return
+    if not found.whole or any(ledger.purged() for ledger in stores.ledgers.values()):
+        report.left_out.append("serial replay: the oldest transactions were purged")
+        return
+
+    def rows_of(transactions: Sequence[str]) -> Iterator[LedgerRow]:
+        for ledger in stores.ledgers.values():
+            yield from ledger.rows_of(transactions)
+
+    is_applied = not any(found.by_id[transaction].committed for transaction in found.open)
+    if not is_applied:
+        report.left_out.append("serial replay of the final state: a commit is not applied yet")
+    replayed = replay_serially(
+        app,
+        stores.log.records,
+        rows_of,
+        states={name: stores.ledgers[name].state() for name in serializable if is_applied},
+        snapshots=[TakenSnapshot(one.sequence, one.answers) for one in history.snapshots],
+        services={*serializable, *queried},
+        refusing=serializable,
+    )
+    report.counts.update({f"serial_{name}": count for name, count in replayed.counts.items()})
+    first = _first_of_run(history, found)
+    for kind, about, text in replayed.differences:
+        if about in found.by_id and about < first:
+            # The app may have had other rules then, which is not an error
+            report.left_out.append(f"serial replay of {about}, from before this run: {text}")
+        else:
+            report.add(Invariant.SERIAL, about, f"{kind}: {text}")
+    if replayed.stopped:
+        report.left_out.append(f"the rest of the serial replay: {replayed.stopped}")
+    else:
+        report.counts["serial_replays"] += 1
+
+
+def _first_of_run(history: History, found: Transactions) -> str:
+    """Return the lowest transaction id of the run; ids rise with their start time."""
+    keys = (operation.key for operation in history.operations)
+    return min((found.by_key[key].transaction for key in keys if key in found.by_key), default="")
+
+
+def check_lists(history: History, report: CheckReport) -> None:
+    """Check G from the results that the callers of the workload `append` have received."""
+    by_key: dict[str, list[Operation]] = {}
+    for operation in history.operations:
+        if operation.input is not None:
+            by_key.setdefault(operation.key, []).append(operation)
+    if not by_key:
+        return
+    observed = [_transaction(key, operations) for key, operations in by_key.items()]
+    observed += [_snapshot(number, one) for number, one in enumerate(history.snapshots, 1)]
+    for anomaly, names, text in check_appends(observed):
+        report.add(Invariant.ACYCLIC, names[0], f"{anomaly}: {text}")
+    report.counts["list_transactions"] += len(by_key)
+
+
+def _transaction(key: str, submits: Collection[Operation]) -> Observed:
+    """Merge the submits of one key, which are all the same transaction."""
+    answered = [one for one in submits if one.outcome in _COMMITTED]
+    results = {step: result for one in answered for step, result in (one.results or {}).items()}
+    committed = _COMMITTED[answered[0].outcome] if answered else None
+    if all(one.outcome is Answer.REJECTED for one in submits):
+        committed = False
+    return Observed(
+        key,
+        operations_of(next(iter(submits)).input, results),
+        committed,
+        min(one.invoked_us for one in submits),
+        min((one.ended_us for one in answered), default=math.inf),
+    )
+
+
+def _snapshot(number: int, snapshot: Snapshot) -> Observed:
+    reads = [
+        Read(key, values)
+        for one in snapshot.answers
+        if one.service in SIDES
+        for key, values in zip(one.request["keys"], one.answer["lists"], strict=True)
+    ]
+    return Observed(f"snapshot {number}", reads, True, snapshot.began_us, snapshot.mono_us)

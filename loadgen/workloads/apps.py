@@ -1,0 +1,38 @@
+"""The example apps by workload, and by the options `--serializable` and `--flow`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+
+BANK, APPEND, MIXED = "bank", "append", "mixed"
+SHOP_APP: Final = "raytx.actors.shop:app"
+
+
+def example_app(
+    workload: str, chosen: str | None = None, *, serializable: bool = False, flow: bool = False
+) -> str:
+    """Return the import path of the `chosen` app, or else that of the workload's example app.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if an option cannot apply to the app or the workload.
+    """
+    option = "--serializable" if serializable else "--flow" if flow else ""
+    if option and (workload == BANK or ":" in workload):
+        message = f"{option} is for the shop and for append, not for {workload}: drop it"
+        raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+    # Every app with lists has the flow, so --flow only selects transactions there
+    if chosen and (serializable or (flow and workload != APPEND)):
+        message = f"{option} chooses an example app: drop it, or drop --app"
+        raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+    if chosen:
+        return chosen
+    if workload == BANK:
+        return "raytx.actors.bank:app"
+    if workload == APPEND:
+        return "raytx.orchestrator.checkers.list_append:app"
+    if workload == MIXED or flow:
+        module = "raytx.loadgen.chaos.mixed_app" if workload == MIXED else "raytx.actors.shop.flow"
+        return f"{module}:{'serializable_app' if serializable else 'app'}"
+    return "raytx.actors.shop.serializable:app" if serializable else SHOP_APP
