@@ -144,7 +144,8 @@ def _load_flows(sql: Sql, transactions: Sequence[str]) -> dict[str, FlowRecords]
     for _, data in flow_rows(sql, transactions):
         record = decode_record(data).record
         records[record.transaction].append(record)
-    wakes = dict(sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", transactions))
+    query = "SELECT txn, wake_ms FROM sleepers WHERE txn IN"
+    wakes: dict[str, int] = dict(sql.rows_in(query, transactions))
     return {txn: FlowRecords(wake_ms=wakes.get(txn)).extended(records[txn]) for txn in records}
 
 

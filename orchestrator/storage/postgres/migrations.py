@@ -17,6 +17,7 @@ from raytx.orchestrator.storage.postgres.schema import (
     partitioned_tables,
     read_catalog,
 )
+from raytx.orchestrator.telemetry.event_log import log_event
 
 if TYPE_CHECKING:
     from raytx.orchestrator.storage.postgres.connection import Connection
@@ -43,6 +44,8 @@ def migrate(connection: Connection, url: DatabaseUrl) -> None:
             # An owner of the earlier release would create and drop days without the new tables
             connection.script(_FENCE_OWNERS)
             connection.rows("UPDATE deployment SET schema = ?", [SCHEMA_VERSION])
+            versions = f"from version {stores[0].version} to {SCHEMA_VERSION}"
+            log_event("migrated", message=f"{url.text}: {versions}")
 
 
 def _outdated(connection: Connection, url: DatabaseUrl) -> list[StoreEntry]:
