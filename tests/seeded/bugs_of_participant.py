@@ -225,11 +225,9 @@ WAITING: Final = (
         (
             Edit(
                 f"{_ACTOR}._inquire",
-                "epochs = self._runner.fence.epochs",
-                "epochs = self._runner.fence.epochs\n"
-                "    self._enqueue([Work(Command(txn, step, Kind.ROLLBACK, 0, "
-                'epochs.get(partition_of(txn), 0), ""), "")\n'
-                "                   for txn, step in held])",
+                "self._meter.inquiries += len(held)",
+                "self._enqueue([Work(Command(*key, Kind.ROLLBACK, 0, one.epoch, ''), '')\n"
+                "                   for key, one in held.items()])",
             ),
         ),
     ),
