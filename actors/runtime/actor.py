@@ -38,7 +38,7 @@ from raytx.actors.runtime.serializable import SerializableRunner, runner_for
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.runtime.views import Stamps, UndoLog, View
-from raytx.orchestrator.core.ids import partition_in, partition_of
+from raytx.orchestrator.core.ids import partition_in
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
     Command,
@@ -66,7 +66,7 @@ from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.values.codec import encode_plain
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import BoundService, Operation
@@ -322,17 +322,6 @@ class ServiceActor(Actor):
             DefiniteError: E_STORE_REFUSED.
         """
         return await asyncio.to_thread(_describe, self._spec, transaction)
-
-    async def lock_waits(self, payload: bytes) -> bytes:
-        """List the lock waits of a transaction, and those for it; as in `status`, as msgpack.
-
-        Args:
-            payload: the transaction's id.
-        """
-        if self._state != "serving" or self._locking is None:
-            return msgspec.msgpack.encode([])
-        waits = partial(self._locking.waits, WAITS_SHOWN_MAX, payload.decode(errors="replace"))
-        return msgspec.msgpack.encode(await self._writer.result(waits))
 
     async def status(self) -> bytes:
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
@@ -710,10 +699,8 @@ class ServiceActor(Actor):
         if not held:
             return
         self._meter.inquiries += len(held)
-        epochs = self._runner.fence.epochs
-        inquiries = _inquiries(held, epochs)
         try:
-            answers = await self._owner.ask(inquiries)
+            answers = await self._owner.ask(list(held.values()))
         except IndefiniteError as error:
             log_event(
                 "owner_unreachable",
@@ -739,7 +726,7 @@ class ServiceActor(Actor):
             )
         self._obey(answers)
 
-    def _let_sleep(self, held: Mapping[Key, int], answers: list[CommandBatch]) -> list[Key]:
+    def _let_sleep(self, held: Iterable[Key], answers: list[CommandBatch]) -> list[Key]:
         """Stop tracking the holds of sleeping flows, and return them.
 
         Their steps are in the log, so a shard finishes them unasked. A lock row's step is not.
@@ -781,8 +768,8 @@ class ServiceActor(Actor):
     async def _sweep_page(self, keys: list[Key]) -> bool:
         """Ask about steps, and track those that are not asleep; False if there is no room."""
         self._meter.inquiries += len(keys)
-        held = dict.fromkeys(keys, 0)
-        answers = await self._owner.ask_holders(_inquiries(held, self._runner.fence.epochs))
+        held = self._runner.inquiries(keys)
+        answers = await self._owner.ask_holders(list(held.values()))
         self._obey(answers)
         for key in self._let_sleep(held, answers):
             del held[key]
@@ -833,13 +820,6 @@ def load_service(spec: ParticipantSpec) -> Participant:
     if found is None:
         raise DefiniteError(ErrorCode.CONFIG, f"app {spec.app!r} has no service {spec.name!r}")
     return found
-
-
-def _inquiries(held: Mapping[Key, int], epochs: Mapping[int, int]) -> list[Inquiry]:
-    return [
-        Inquiry(transaction, step, epochs.get(partition_of(transaction), 0), execution)
-        for (transaction, step), execution in held.items()
-    ]
 
 
 def _of(batch: CommandBatch, *kinds: Kind) -> list[Command]:

@@ -29,8 +29,8 @@ from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.views import Before, UndoLog
-from raytx.orchestrator.core.ids import partitions_in
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.core.ids import partition_of, partitions_in
+from raytx.orchestrator.core.messages import Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.core.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
@@ -198,9 +198,13 @@ class BatchRunner:
             "their effects"
         )
 
-    def still_open(self, keys: Iterable[Key]) -> dict[Key, int]:
-        """Those of the steps that wait for a decision, each with its execution."""
-        return dict.fromkeys(self._store.still_open(keys), 0)
+    def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
+        """Those of the steps that wait for a decision, each with the inquiry about it."""
+        return self.inquiries(self._store.still_open(keys))
+
+    def inquiries(self, holds: Iterable[Key]) -> dict[Key, Inquiry]:
+        epochs = self.fence.epochs
+        return {key: Inquiry(*key, epochs.get(partition_of(key[0]), 0)) for key in holds}
 
     def check_kind(self) -> None:
         """Raise E_SERVICE_DEFINITION if the other kind of service has left open steps."""

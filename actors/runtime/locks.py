@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -60,6 +60,13 @@ class Waiter(msgspec.Struct, gc=False):
     blocked_on: LockKey = None
 
 
+class Contest(NamedTuple):
+    """A holder's key that others wait for, and whether one of them is older."""
+
+    key: LockKey
+    wounds: bool
+
+
 class _Queue:
     """The waiters of one key, oldest first: all by mode, and those that are blocked on it."""
 
@@ -96,9 +103,9 @@ class LockTable:
         self._buffers: dict[str, tuple[int, Writes]] = {}
         self._waiters: dict[str, dict[str, Waiter]] = {}
         self._queues: dict[LockKey, _Queue] = {}
-        # Dictionaries as ordered sets: the order of a set of texts differs between processes
+        # A dictionary as an ordered set: the order of a set of texts differs between processes
         self._freed: dict[LockKey, None] = {}
-        self._unsent_wounds: dict[str, None] = {}
+        self._unsent_wounds: dict[str, LockKey] = {}
         self._wounded: set[str] = set()
         self._waited: dict[Key, Waiter | None] = {}
         self.changed: dict[Key, LockRow | None] = {}
@@ -207,18 +214,19 @@ class LockTable:
                 self.leave(waiter)
                 yield waiter
 
-    def take_wounds(self) -> list[str]:
-        """The transactions that were wounded since the last call."""
+    def take_wounds(self) -> dict[str, Contest]:
+        """The holders that were wounded since the last call."""
         wounds, self._unsent_wounds = self._unsent_wounds, {}
-        return list(wounds)
+        return {holder: Contest(key, wounds=True) for holder, key in wounds.items()}
 
-    def in_the_way(self) -> dict[str, bool]:
-        """The holders that others wait for, and whether one of those others is older."""
-        found: dict[str, bool] = {}
+    def in_the_way(self) -> dict[str, Contest]:
+        """All holders that others wait for."""
+        found: dict[str, Contest] = {}
         for key, queue in self._queues.items():
             for holder, mode in self._holders.get(key, _NOBODY).items():
-                if oldest := queue.oldest_in_conflict(mode):
-                    found[holder] = found.get(holder, False) or oldest < holder
+                oldest = queue.oldest_in_conflict(mode)
+                if oldest and (oldest < holder or holder not in found):
+                    found[holder] = Contest(key, wounds=oldest < holder)
         return found
 
     def settle(self) -> None:
@@ -295,12 +303,12 @@ class LockTable:
             if holder != transaction and not conflict(mode, held):
                 return
             if holder > transaction:
-                self._wound(holder)
+                self._wound(holder, key)
 
-    def _wound(self, transaction: str) -> None:
+    def _wound(self, transaction: str, key: LockKey) -> None:
         if transaction not in self._wounded:
             self._wounded.add(transaction)
-            self._unsent_wounds[transaction] = None
+            self._unsent_wounds[transaction] = key
 
     def _add(self, lock: LockRow) -> None:
         transaction = lock.row.transaction
@@ -319,7 +327,7 @@ class LockTable:
                 key in self._queues
                 and "" < self._queues[key].oldest_in_conflict(mode) < transaction
             ):
-                self._wound(transaction)
+                self._wound(transaction, key)
 
     def _drop(self, transaction: str, dropped: list[LockRow]) -> None:
         """Release all of a transaction's locks, then take those of its remaining rows again."""

@@ -6,10 +6,11 @@ execution without calling the app's code. Only then does a step get a ledger row
 
 from __future__ import annotations
 
+from heapq import nsmallest
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import (
@@ -29,6 +30,7 @@ from raytx.actors.runtime.locks import (
     INSERT,
     KEY_SET,
     SHARED,
+    Contest,
     LockKey,
     LockRow,
     LockTable,
@@ -50,7 +52,7 @@ from raytx.orchestrator.core.messages import (
     Status,
 )
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
+from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -97,9 +99,13 @@ class SerializableRunner(BatchRunner):
         self.locks.settle()
         return outcomes
 
-    def still_open(self, keys: Iterable[Key]) -> dict[Key, int]:
-        found = ((key, self.locks.rows_of(key[0]).get(key[1])) for key in keys)
-        return {key: lock.execution for key, lock in found if lock is not None}
+    def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
+        found = {}
+        for transaction, step in keys:
+            if lock := self.locks.rows_of(transaction).get(step):
+                key = next((key for key in (*lock.writes, *lock.modes) if key), None)
+                found[transaction, step] = self._inquiry(lock, Contest(key, wounds=False))
+        return found
 
     def open_keys(self, limit: int) -> list[Key]:  # noqa: ARG002 - they are all in memory anyway
         return sorted((lock.row.transaction, lock.row.step) for lock in self.locks.rows())
@@ -108,38 +114,36 @@ class SerializableRunner(BatchRunner):
         self._refuse_other_kind(self._store.open_keys(limit=1), "Service", "SerializableService")
 
     def new_wounds(self) -> list[Inquiry]:
-        return self._inquiries(dict.fromkeys(self.locks.take_wounds(), True))
+        return self._inquiries(self.locks.take_wounds())
 
     def repeated_wounds(self) -> list[Inquiry]:
         """Inquiries about all holders that others wait for; those of the younger ones wound."""
         return self._inquiries(self.locks.in_the_way())
 
-    def waits(self, limit: int, involving: str = "") -> list[dict[str, Any]]:
-        """The oldest waiters, or a transaction's own followed by those that wait for it.
-
-        The key None is the set of all keys.
-        """
-        found: list[dict[str, Any]] = []
-        waiters = sorted(self.locks.waiters(), key=lambda one: (one.key[0] != involving, one.key))
-        for waiter in waiters:
-            transaction, step = waiter.key
-            blocker = self.locks.blocker(transaction, waiter.modes)
-            if blocker is not None and involving in ("", transaction, blocker.holder):
-                wait = {"transaction": transaction, "step": step, "since_ms": waiter.since_ms}
-                found.append(wait | {"key": _shown(blocker).key, "holder": blocker.holder})
-                if len(found) == limit:
-                    break
-        return found
-
-    def _inquiries(self, holders: Mapping[str, bool]) -> list[Inquiry]:
-        """One for each execution of a holder, since the answer applies to all of its rows."""
+    def waits(self, limit: int) -> list[dict[str, Any]]:
+        """The oldest waiters, for the service's status; the key None is the set of all keys."""
         found = []
-        for transaction, wound in holders.items():
-            epoch = self.fence.epochs.get(partition_of(transaction), 0)
-            steps = {lock.execution: step for step, lock in self.locks.rows_of(transaction).items()}
-            for execution, step in steps.items():
-                found.append(Inquiry(transaction, step, epoch, execution, wound))
+        for waiter in nsmallest(limit, self.locks.waiters(), key=attrgetter("key")):
+            transaction, step = waiter.key
+            if blocker := self.locks.blocker(transaction, waiter.modes):
+                wait = {"transaction": transaction, "step": step, "since_ms": waiter.since_ms}
+                found.append(wait | {"key": _shown(blocker.key), "holder": blocker.holder})
         return found
+
+    def _inquiries(self, holders: Mapping[str, Contest]) -> list[Inquiry]:
+        """One for each execution of a holder, since the answer applies to all of its rows."""
+        return [
+            self._inquiry(lock, contest)
+            for holder, contest in holders.items()
+            for lock in {one.execution: one for one in self.locks.rows_of(holder).values()}.values()
+        ]
+
+    def _inquiry(self, lock: LockRow, contest: Contest) -> Inquiry:
+        transaction, step = lock.row.transaction, lock.row.step
+        epoch = self.fence.epochs.get(partition_of(transaction), 0)
+        return Inquiry(
+            transaction, step, epoch, lock.execution, contest.wounds, _shown(contest.key)
+        )
 
     def _handle_all(self, works: list[Work], batch: Batch, runs: Runs) -> None:
         """Handle the messages; waiters run as soon as their locks are free, before new steps."""
@@ -353,7 +357,7 @@ class KeysUsed:
             raise RefusedRequest(
                 ErrorCode.TOO_LARGE,
                 f"transact_{self._operation} used more than {LOCK_KEYS_MAX} keys, among them "
-                f"{_named(beyond)}: give its scan a limit, or split the work into several steps",
+                f"{_shown(beyond)!r}: give its scan a limit, or split the work into several steps",
             )
 
 
@@ -370,7 +374,7 @@ def check_size(lock: LockRow) -> None:
     }
     if written:
         key = max(written, key=written.__getitem__)
-        parts[f"its writes, of which state[{_named(key)}] is the largest"] = sum(written.values())
+        parts[f"its writes, of which state[{_shown(key)!r}] is the largest"] = sum(written.values())
     largest = max(parts, key=parts.__getitem__)
     raise RefusedRequest(
         ErrorCode.TOO_LARGE,
@@ -380,14 +384,9 @@ def check_size(lock: LockRow) -> None:
     )
 
 
-def _named(key: LockKey) -> str:
-    return repr(clipped(redact(key or ""), ECHO_CHARS_MAX))
-
-
-def _shown(blocker: LockWait) -> LockWait:
-    if blocker.key is None or len(blocker.key) <= KEY_SHOWN_CHARS_MAX:
-        return blocker
-    return replace(blocker, key=clipped(blocker.key, KEY_SHOWN_CHARS_MAX))
+def _shown(key: LockKey) -> LockKey:
+    """A key as operators and clients see it: without secrets, and short."""
+    return key and clipped(redact(key), KEY_SHOWN_CHARS_MAX)
 
 
 def _waiting(command: Command, blocker: LockWait) -> Reply:
@@ -398,5 +397,5 @@ def _waiting(command: Command, blocker: LockWait) -> Reply:
         command.attempt,
         Status.WORKING,
         execution=command.execution,
-        lock=_shown(blocker),
+        lock=LockWait(_shown(blocker.key), blocker.holder),
     )

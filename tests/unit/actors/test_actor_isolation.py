@@ -16,6 +16,7 @@ from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.messages import (
     CommandBatch,
     Committing,
+    Inquiry,
     Position,
     QueryBatch,
     QueryReplyBatch,
@@ -168,8 +169,6 @@ async def test_a_wound_is_repeated_until_the_holder_gives_way(start, events) -> 
     }
     wait = {"transaction": txn(1), "step": "s", "key": "a", "holder": txn(2), "since_ms": NOW_MS}
     assert (await rig.status())["lock_waits"] == [wait]
-    for number, waits in [(1, [wait]), (2, [wait]), (3, [])]:
-        assert msgspec.msgpack.decode(await rig.actor.lock_waits(txn(number).encode())) == waits
     assert [await rig.metric(name) for name in ("lock_holders", "lock_waiters")] == [1, 1]
     rig.decisions[txn(2)] = rollback(2, execution=1)
     await until(lambda: not rig.actor._runner.locks.waiting)
@@ -187,7 +186,7 @@ async def test_an_inquiry_removes_an_orphan_that_nobody_waits_for(start, restart
     if restarts:
         await rig.start(in_doubt_after_ms=100)
     await until(lambda: rig.overdue)
-    assert (rig.overdue[0].execution, rig.overdue[0].wound) == (2, False)
+    assert rig.overdue[0] == Inquiry(txn(1), "s", 1, 2, wound=False, key="a")
     rig.decisions[txn(1)] = rollback(1)
     await until(lambda: not rig.actor._in_doubt)
     assert list(rig.service.local_reader(rig.journal).locks()) == []

@@ -66,7 +66,7 @@ def check(table: LockTable, wounded: set[str]) -> None:
     found = table.in_the_way()
     assert expected.keys() <= found.keys()
     younger = {holder for holder, wound in expected.items() if wound}
-    assert younger == {holder for holder, wound in found.items() if wound}
+    assert younger == {holder for holder, contest in found.items() if contest.wounds}
     assert younger <= wounded
 
 

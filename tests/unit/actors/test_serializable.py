@@ -194,12 +194,19 @@ def test_a_retry_runs_no_handler_and_gets_the_vote(rig) -> None:
 def test_only_younger_holders_are_wounded_and_all_are_asked_about(rig) -> None:
     rig.send(prepare(1, "get a"), prepare(3, "get a", execution=7), prepare(4, "get b"))
     rig.send(prepare(2, "put a 1"), prepare(5, "put a 1"))
-    wound = Inquiry(txn(3), "s", 1, 7, wound=True)
+    wound = Inquiry(txn(3), "s", 1, 7, wound=True, key="a")
     assert (rig.runner.new_wounds(), rig.runner.new_wounds()) == ([wound], [])
-    assert rig.runner.repeated_wounds() == [Inquiry(txn(1), "s", 1, 1, wound=False), wound]
+    assert rig.runner.repeated_wounds() == [Inquiry(txn(1), "s", 1, 1, wound=False, key="a"), wound]
     assert rig.runner.waits(1) == [
         {"transaction": txn(2), "step": "s", "key": "a", "holder": txn(1), "since_ms": NOW_MS}
     ]
+
+
+def test_a_key_is_reported_short_and_without_secrets(rig) -> None:
+    key = "tok_4242abcd/" + "x" * 1_000
+    _, (_, _, shown, _) = rig.send(prepare(2, f"put {key} 1"), prepare(1, f"get {key}"))
+    assert ("4242" in shown, len(shown)) == (False, 256)
+    assert rig.runner.new_wounds()[0].key == rig.runner.waits(1)[0]["key"] == shown
 
 
 def test_a_new_execution_does_not_see_the_writes_of_an_earlier_one(rig) -> None:
