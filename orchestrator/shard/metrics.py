@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raytx.orchestrator.core.circuit_breaker import BreakerState
@@ -145,9 +144,7 @@ def _services(
 
 
 def _locks(figures: MetricsSnapshot, core: Coordinator) -> None:
-    waiters = Counter(report.service for report in core.lock_waits)
     for service in sorted(core.executions.serializable):
-        figures.value("lock_waiters", waiters[service], service=service)
         figures.value("lock_waits", core.executions.waits[service], service=service)
     for saga, count in core.executions.restarts.items():
         figures.value("lock_restarts", count, saga=saga)

@@ -81,7 +81,6 @@ _SHARD = (
         ("service",),
     ),
     Metric("waiting", Type.GAUGE, "Steps waiting for a service's reply", ("service",)),
-    Metric("lock_waiters", Type.GAUGE, "Steps waiting for a lock", ("service",)),
     Metric("lock_waits", Type.COUNTER, "Steps that had to wait for a lock", ("service",)),
     Metric("lock_restarts", Type.COUNTER, "Restarts after a lock conflict", ("saga",)),
     Metric("wakes", Type.COUNTER, "Flows that woke from a wait"),
