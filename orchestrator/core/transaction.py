@@ -356,7 +356,7 @@ class Transaction(msgspec.Struct, eq=False):
         """Whether every ledger has the commit or rollback of a decided transaction."""
         if self.ended:
             return not self.unsettled
-        return not self.unapplied and not self.is_undefined
+        return not self.unapplied and (self.saga is not None or self.flow is not None)
 
     @property
     def is_rolled_back(self) -> bool:

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.executions import (
     execution_of,
     finishing_execution,
 )
-from raytx.orchestrator.core.flow_progress import StagedStep
+from raytx.orchestrator.core.flow_progress import UNLOGGED, StagedStep
 from raytx.orchestrator.core.messages import Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State, StepAnswer
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
@@ -67,7 +67,7 @@ _PREPARE, _COMMIT, _YES, _ACK, _FENCED = (
     Status.ACK,
     Status.FENCED,
 )
-_ROLLBACK, _ABORT = Kind.ROLLBACK, Decision.ABORT
+_ROLLBACK, _PERFORM, _ABORT, _HELD = Kind.ROLLBACK, Kind.PERFORM, Decision.ABORT, Stage.HELD
 
 
 class FlowDriver(Protocol):
@@ -232,7 +232,7 @@ class TwoPhaseCommit:
             self.counts.decide(txn.begun.saga, decided.code, self._call.wall_ms - began_ms)
         txn.deciding = None
         txn.decided = decided
-        if txn.stage is Stage.HELD:
+        if txn.stage is _HELD:
             # The cancel of a sleeper has crossed its wake
             txn.stage = Stage.RESUMED
         txn.move(durable_event(decided.decision))
@@ -300,7 +300,7 @@ class TwoPhaseCommit:
             or (txn.state is _COMMITTING and not txn.results_known)
         ):
             return
-        if self._call.now_ms < txn.apply_until_ms and not txn.is_applied:
+        if txn.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
             self._delivery.arm(txn, txn.apply_until_ms)
             return
         for caller in txn.callers:
@@ -341,7 +341,9 @@ class TwoPhaseCommit:
         """End the transaction if every step has been acknowledged or resolved."""
         if txn.may_be_parked:
             self._open.update_slot(txn)
-        if txn.unfinished or txn.is_undefined or txn.state not in (_COMMITTING, _ABORTING):
+        if txn.unfinished or txn.state not in (_COMMITTING, _ABORTING):
+            return
+        if txn.saga is None and txn.flow is None:
             # Without the saga's definition it is unknown which steps must be acknowledged
             return
         if not txn.ended:
@@ -701,8 +703,10 @@ class TwoPhaseCommit:
     def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
         """A step is rolled back: go on with the steps that were prepared before it."""
         names: Iterable[str] = txn.steps if txn.may_be_parked or self._serializable else step.after
-        if isinstance(step, StagedStep):
-            names = txn.steps if txn.stage_to_roll_back() < step.stage else ()
+        if isinstance(step, StagedStep) and txn.flow is not None:
+            stage = txn.stage_to_roll_back()
+            steps = txn.flow.records.stages[stage].steps if UNLOGGED < stage < step.stage else ()
+            names = [one.name for one in steps]
         for name in names:
             progress = txn.steps[name]
             if progress.phase < _FINISHING and not progress.step.is_performed:
@@ -746,7 +750,7 @@ class TwoPhaseCommit:
             request = self._built(txn, progress)
         if request is not None:
             txn.performs_waiting -= 1
-            self._send_finish(txn, progress, Kind.PERFORM, request)
+            self._send_finish(txn, progress, _PERFORM, request)
 
     def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
         """The request of a perform; None if its builder fails or may not run now."""

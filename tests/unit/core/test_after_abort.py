@@ -51,8 +51,12 @@ def test_it_follows_the_rollbacks_with_the_reason_and_the_outcome_does_not_wait_
     assert (answers(rolled_back), rolled_back.records) == ([(1, "ABORTED", "FULL")], [])
     assert sent(rolled_back) == [("sorry", "PERFORM", 1)]
     assert decode_plain(commands(rolled_back)[0].request) == {
-        "amount": 7, "results": {},
-        "code": "FULL", "message": "no room", "service": "B", "step": "b",
+        "amount": 7,
+        "results": {},
+        "code": "FULL",
+        "message": "no room",
+        "service": "B",
+        "step": "b",
     }
     assert codes(bench.acknowledged(rolled_back)) == [("Ended", "")]
 

@@ -300,8 +300,10 @@ def test_locks_are_held_for_a_minute_at_most() -> None:
     (decided,) = bench.tick(20).records
     assert (decided.code, decided.message) == (
         "E_TIMEOUT",
-        f"transaction {a.transaction} held locks at A, such as key 'account/1' of step 'a', for "
-        "60000 ms while step 'c' waited for C",
+        (
+            f"transaction {a.transaction} held locks at A, such as key 'account/1' of step 'a', "
+            "for 60000 ms while step 'c' waited for C"
+        ),
     )
 
 

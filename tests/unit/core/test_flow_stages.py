@@ -230,7 +230,8 @@ def test_a_restart_runs_only_the_locking_steps_again_and_logs_nothing() -> None:
     assert bench.steps(PREPARE) == ["before", "read", "write1", "read", "write2", "after"]
     assert kinds(bench) == ["Begun", "Staged", "Staged", "Decided", "Ended"]
     assert {c.step: c.execution for c in bench.sent if c.kind is COMMIT} == {
-        "before": 0, "after": 0,
+        "before": 0,
+        "after": 0,
         **dict.fromkeys(("read", "write2"), read.execution + 1),
     }
     assert bench.steps(ROLLBACK) == ["read", "write1"]
