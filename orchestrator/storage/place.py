@@ -68,8 +68,8 @@ class Loss(NamedTuple):
 class StepDefinition(msgspec.Struct, frozen=True):
     """The parts of a step that must not change while its saga's version has open transactions.
 
-    `after` is sorted. `kind` is "after_commit" or the kind of its handlers. Both are None if an
-    earlier release deployed the step.
+    `after` is sorted. `kind` is "after_commit", "after_abort" or the kind of its handlers. Both are
+    None if an earlier release deployed the step.
     """
 
     service: str
@@ -79,10 +79,14 @@ class StepDefinition(msgspec.Struct, frozen=True):
 
 
 class SagaDefinition(msgspec.Struct, frozen=True):
-    """One version of a saga: its steps by name, and the order of their rollbacks, if known."""
+    """One version of a saga: its steps by name, and the order of their rollbacks, if known.
+
+    For a flow, `operations` has the kind of handlers of every "service.operation" that it may call.
+    """
 
     steps: dict[str, StepDefinition]
     rollback_order: str | None = None
+    operations: dict[str, str] = {}
 
 
 class Definitions(msgspec.Struct, frozen=True):
