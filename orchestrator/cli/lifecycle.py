@@ -193,9 +193,9 @@ def down(
 ) -> None:
     """Stop the deployment on a data directory; the data stays.
 
-    Open transactions continue at the next start. With --drain, exit 1 if some that are not parked
-    are still open after the timeout. A deployment that programs have started for themselves ends
-    with the last of them, and is not stopped: the error names their pids.
+    Open transactions continue at the next start. With --drain, exit 1 if some that are neither
+    parked nor sleeping are still open after the timeout. A deployment that programs have started
+    for themselves ends with the last of them, and is not stopped: the error names their pids.
 
     Example: raytx down --drain --timeout 60
     """
@@ -243,12 +243,14 @@ def _report_json(report: DrainReport) -> dict[str, Any]:
             for one in report.left
         ],
         "parked": [one.transaction for one in report.parked],
+        "sleeping": report.sleeping,
     }
 
 
 def _report_lines(report: DrainReport) -> list[str]:
     if report.complete:
-        lines = [f"all open transactions ended within {report.seconds} s"]
+        which = "running" if report.sleeping else "open"
+        lines = [f"all {which} transactions ended within {report.seconds} s"]
     else:
         left = how_many(report.left, LEFT_MAX)
         still_open = f"{left} transactions were still open after {report.seconds} s"
@@ -263,4 +265,6 @@ def _report_lines(report: DrainReport) -> list[str]:
     if report.parked:
         need = f"{len(report.parked)} parked transactions need an operator (`raytx list --parked`)"
         lines.append(complete_commands(need))
+    if report.sleeping:
+        lines.append(f"sleeping flows: {report.sleeping:,}; they can wake after the next start")
     return lines

@@ -2,7 +2,7 @@
 
 The shards refuse new transactions under a lease, which is renewed at every poll. So a shard that
 restarted meanwhile refuses them again, and when the draining program is killed, the deployment
-admits transactions again by itself.
+admits transactions again by itself. Sleeping flows are not awaited, and none wakes meanwhile.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 
 import msgspec
 
@@ -27,6 +28,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 LEASE_MS = 30_000
 ANSWER_S_MAX = 3.0
 POLL_S = 0.1
+_AWAKE = partial(TransactionQuery, state="open", sleeping=False, limit=LEFT_MAX)
 
 
 class DrainReport(msgspec.Struct, frozen=True):
@@ -37,18 +39,20 @@ class DrainReport(msgspec.Struct, frozen=True):
         left: transactions that are open and not parked, newest first.
         parked: open transactions that wait for an operator; the drain did not wait for them.
         seconds: how long the drain took.
+        sleeping: the number of flows that wait for an event or a timer; they stay asleep.
     """
 
     complete: bool
     left: list[TransactionSummary]
     parked: list[TransactionSummary]
     seconds: float
+    sleeping: int = 0
 
 
 def drain(
     deployment: Deployment, timeout_s: float, progress: Callable[[str], None] = lambda _: None
 ) -> DrainReport:
-    """Begin no new transactions, and wait until only parked ones are open.
+    """Begin no new transactions, and wait until only parked ones and sleepers are open.
 
     Submits are refused with E_DRAINING meanwhile, unless they repeat an accepted one. This goes on
     for some seconds after the function returns: stop the deployment, or call `resume`. If it
@@ -81,13 +85,13 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
     while True:
         held = _renew_leases(deployment, LEASE_MS)
         with closing(LogReader(place.read_log())) as log:
-            left = log.find(TransactionQuery(state="open", parked=False, limit=LEFT_MAX))
-            parked = log.find(TransactionQuery(state="open", parked=True, limit=LEFT_MAX))
+            left, parked = log.find(_AWAKE(parked=False)), log.find(_AWAKE(parked=True))
             # If the numbers differ, a transaction is on its way into the log or out of it
             at_rest = not left and held == log.open_count()
-        seconds = time.monotonic() - began_s
-        if at_rest or seconds >= timeout_s:
-            return DrainReport(at_rest, left, parked, round(seconds, 2))
+            seconds = time.monotonic() - began_s
+            if at_rest or seconds >= timeout_s:
+                sleeping = sum(log.sleeper_counts().values())
+                return DrainReport(at_rest, left, parked, round(seconds, 2), sleeping)
         if len(left) != reported:
             reported = len(left)
             aside = f" ({how_many(parked, LEFT_MAX)} parked are left)" if parked else ""

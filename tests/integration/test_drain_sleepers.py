@@ -1,0 +1,39 @@
+"""Sleeping flows hold up neither a drain nor the end of an embedded deployment."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raytx import connect
+from raytx.orchestrator.cli.lifecycle import _report_lines
+from raytx.orchestrator.deploy.drain import drain
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
+
+
+def sleepers(place: DataDirectory) -> int:
+    with closing(LogReader(place.read_log())) as log:
+        return sum(log.sleeper_counts().values())
+
+
+@pytest.mark.slow
+def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
+    place = DataDirectory(tmp_path / "data")
+    with connect(place.path, app="unit.deploy.hostel_flow:app") as client:
+        client.submit("stay", {"guest": "waits"})
+        assert client.submit("stay", {"guest": "ends"}).outcome(30).committed
+        end_s = time.monotonic() + 30
+        while not sleepers(place):
+            assert time.monotonic() < end_s
+            # There is no event when the log's file changes
+            time.sleep(0.02)
+        report = drain(client.deployment, 30.0)
+        assert (report.complete, report.left, report.parked, report.sleeping) == (True, [], [], 1)
+        assert _report_lines(report)[-1].startswith("sleeping flows: 1;")
+        # The supervisor waits for this before it stops an embedded deployment
+        assert wait_until_finished(place, 0)
+    assert (place.running(), sleepers(place)) == (None, 1)
