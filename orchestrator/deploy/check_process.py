@@ -25,6 +25,7 @@ from raytx.orchestrator.deploy.deploy_check import (
     definitions_of,
     is_unchanged,
     next_requests,
+    open_steps,
     stored_definitions,
     unfinished_in,
 )
@@ -65,7 +66,7 @@ def check_deploy(
         return
     with closing(place.read_log_of_any_release()) as log:
         count = len(unfinished_in(log))
-    if not count:
+    if not count and not list(open_steps(place)):
         return
     progress(f"checking the code against open transactions ({count:,})")
     digest = code.digest if code else ""

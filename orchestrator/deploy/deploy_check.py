@@ -1,12 +1,16 @@
 """The check that every start runs: new code must not change a transaction that has begun.
 
-For each transaction that shards still work on, the new code must
+For each open transaction, and for the oldest sleepers of each version, the new code must
 
 1. have its saga's version, with the steps that the last deployment stored for it;
 2. read its input, and the requests and results of the steps that still hold something;
 3. build the requests that the ledgers have;
 4. build the remaining requests as the previous code does, unless their step is parked: a deploy
-   may be its repair.
+   may be its repair;
+5. replay a flow up to the point that it has reached, and read its stored events. The code beyond
+   that point is not run, and may change freely.
+
+A service may become serializable, or cease to be, only while it has no open step.
 
 The code that served last is never checked, so it can always start again. The check only reads.
 `check_process` runs it.
@@ -20,6 +24,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple, cast
@@ -28,30 +33,46 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.ledger import Row
+from raytx.actors.runtime.locks import LockRow
 from raytx.actors.runtime.operation import BoundService, Operation
-from raytx.actors.runtime.store import row_of
+from raytx.actors.runtime.store import lock_of, row_of
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.flow_run import Fail, FlowRun, Next, Send
 from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.records import Decision, StoredTransaction
-from raytx.orchestrator.core.saga import BuilderError, Context, Saga, Step
+from raytx.orchestrator.core.records import (
+    Begun,
+    Decision,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    StepAnswer,
+    StoredTransaction,
+)
+from raytx.orchestrator.core.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.log_rows import load_stored
+from raytx.orchestrator.storage.log_rows import count_sleepers, load_stored, sleepers_of
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
-from raytx.orchestrator.storage.sql_tables import UNSETTLED
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, Snapshot, StoreError
+from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_lock_rows
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, Snapshot, StoreError
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 # Transactions that are read at once; an input may have 4 MiB
 CHUNK_SIZE: Final = 200
+# Sleepers that are replayed for each version; one that fails later is parked, not aborted
+SLEEPERS_MAX: Final = 1_000
 
 _NEW_VERSION = "keep version {version} as it was, and make the change in a new version beside it"
 _NEW_MODEL = "give new fields a default and keep the old ones, or use the new model in a new "
 _NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
+_NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
 _ABSENT: Final = object()
+# For the after-abort steps of an undecided transaction; any transaction can be cancelled
+_CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled by the caller")
 
 
 class Built(NamedTuple):
@@ -68,8 +89,8 @@ class Built(NamedTuple):
 class NextRequests(NamedTuple):
     """The requests of a transaction that no ledger has yet.
 
-    `has_drifted` marks a decided transaction for which even this code fails the check, because an
-    earlier release allowed an edit after it had begun.
+    `has_drifted` marks a flow or a decided transaction for which even this code fails the check:
+    an edit got in after it had begun, or the flow is not deterministic.
     """
 
     transaction: str
@@ -84,14 +105,19 @@ class Unfinished(NamedTuple):
     saga: str
     version: int
 
-    def refusal(self, problem: str, remedy: str = _NEW_VERSION) -> DefiniteError:
-        return DefiniteError(
-            ErrorCode.CONFIG,
-            f"the new code would change open transaction {self.id} of saga {self.saga} version "
-            f"{self.version}: {clipped(problem)}. To deploy it, "
-            f"{remedy.format(version=self.version)}; or run the previous code until this saga's "
-            f"transactions have finished (`raytx list --state open --saga {self.saga}`)",
-        )
+
+class _Rows(NamedTuple):
+    """The ledger rows and lock rows of one transaction, each with its service."""
+
+    ledger: list[tuple[str, Row]]
+    locks: list[tuple[str, LockRow]]
+
+    def current(self, stored: StoredTransaction) -> list[tuple[str, Row]]:
+        """The rows of all steps that were sent a request, without superseded executions."""
+        latest = max((lock.execution for _, lock in self.locks), default=0)
+        execution = (stored.decided.execution if stored.decided else 0) or latest
+        locking = [(name, lock.row) for name, lock in self.locks if lock.execution == execution]
+        return [*locking, *self.ledger]
 
 
 def check_app(
@@ -112,10 +138,11 @@ def check_app(
     before = stored_definitions(place)
     if is_unchanged(before, definitions):
         return
+    _check_service_kinds(place, app)
     with closing(place.read_log_of_any_release()) as log:
         oldest = {(one.saga, one.version): one for one in reversed(unfinished_in(log))}
         for one in oldest.values():
-            _check_version(log, one, before, definitions)
+            _check_version(load_stored(log, [one.id])[0], app, before, definitions)
     remaining, last = iter(previous), NextRequests("", {})
     for replay in _replays(place, app, after, starting):
         # Both are in the order of ids
@@ -134,31 +161,82 @@ def next_requests(
 
 
 def unfinished_in(log: Snapshot) -> list[Unfinished]:
-    """Return the transactions that shards still work on, by id."""
+    """Return the transactions that shards work on, and each version's oldest sleepers, by id."""
     select = "SELECT txn, saga, version FROM transactions WHERE"
     try:
         rows = log.rows(f"{select} ended_sequence = 0")
         rows += log.rows(f"{select} txn IN ({UNSETTLED}) AND ended_sequence > 0")
+        for version in count_sleepers(log):
+            rows += [(txn, *version) for txn in sleepers_of(log, *version, SLEEPERS_MAX)]
     except StoreError as error:
         raise log.damaged(f"its open transactions cannot be read: {error}") from error
     return sorted(Unfinished(*row) for row in rows)
 
 
+def open_steps(place: Place) -> Iterator[tuple[str, bool, str, str]]:
+    """Yield service, whether it locks, transaction and step for one open step of each kind.
+
+    Such a row may outlive its transaction, until an inquiry removes it.
+    """
+    manifest = place.manifest()
+    sources = {"locks": True} | {f"ledger WHERE state = {state}": False for state in OPEN_STATES}
+    for service in manifest.services if manifest else ():
+        with closing(place.read_service(service)) as store:
+            for source, is_locking in sources.items():
+                query = f"SELECT txn, step FROM {store.prefix}{source} ORDER BY txn LIMIT 1"  # noqa: S608 - constants
+                for transaction, step in store.rows(query):
+                    yield service, is_locking, transaction, step
+
+
+def _check_service_kinds(place: Place, app: App) -> None:
+    for name, is_locking, transaction, step in list(open_steps(place)):
+        if name in app.by_service and is_locking != (name in app.serializable):
+            raise DefiniteError(
+                ErrorCode.CONFIG,
+                f"service {name!r} is {'no longer' if is_locking else 'now'} a "
+                f"SerializableService, but step {step!r} of transaction {transaction} is still "
+                f"open there. To change its kind, run the previous code, pause the service (`raytx "
+                f"pause --service {name} --reason upgrade`), and wait until its open steps have "
+                "ended, including those of sleeping flows (`raytx list --state open`). Then deploy "
+                f"again, and resume it (`raytx resume --service {name}`)",
+            )
+
+
+def _refusal(begun: Begun, problem: str, remedy: str = _NEW_VERSION) -> DefiniteError:
+    kind = _saga_or_flow(is_flow=begun.is_flow)
+    return DefiniteError(
+        ErrorCode.CONFIG,
+        f"the new code would change open transaction {begun.transaction} of {kind} {begun.saga} "
+        f"version {begun.version}: {clipped(problem)}. To deploy it, "
+        f"{remedy.format(version=begun.version)}; or run the previous code until this {kind}'s "
+        f"transactions have finished (`raytx list --state open --saga {begun.saga}`)",
+    )
+
+
+def _saga_or_flow(*, is_flow: bool) -> str:
+    return "flow" if is_flow else "saga"
+
+
 def _check_version(
-    log: Snapshot, oldest: Unfinished, before: Definitions | None, new: Definitions
+    oldest: StoredTransaction, app: App, before: Definitions | None, new: Definitions
 ) -> None:
-    key = version_key(oldest.saga, oldest.version)
+    begun = oldest.begun
+    key = version_key(begun.saga, begun.version)
     old = before.sagas.get(key) if before else None
     if key in new.sagas:
+        is_flow = isinstance(app.saga(begun.saga, begun.version), Flow)
+        if is_flow != begun.is_flow:
+            raise _refusal(begun, f"this version is now a {_saga_or_flow(is_flow=is_flow)}")
         if old is not None and (problem := next(_changed_steps(old, new.sagas[key]), "")):
-            raise oldest.refusal(problem)
+            raise _refusal(begun, problem)
         return
-    (stored,) = load_stored(log, [oldest.id])
-    is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in stored.parked)
+    is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in oldest.parked)
     # A version that the last deployment lacked too is no reason to refuse this one
     if old is not None or (before is None and not is_parked_for_it):
-        raise oldest.refusal(
-            "the app no longer has this version", "keep version {version} in the app's `sagas`"
+        raise _refusal(
+            begun,
+            "the app no longer has this version",
+            "keep version {version} in the app's `sagas`",
         )
 
 
@@ -190,37 +268,37 @@ def _replays(
         ids = [one.id for one in unfinished_in(log) if one.id > after]
         for start in range(0, len(ids), CHUNK_SIZE):
             chunk = ids[start : start + CHUNK_SIZE]
-            rows = _ledger_rows(ledgers, chunk)
+            rows = _stored_rows(ledgers, chunk)
             for stored in sorted(load_stored(log, chunk), key=lambda one: one.begun.transaction):
                 begun = stored.begun
-                if saga := sagas.get((begun.saga, begun.version)):
-                    key = version_key(saga.name, saga.version)
-                    is_defined = before is not None and key in before.sagas
+                saga = sagas.get((begun.saga, begun.version))
+                if saga is not None and isinstance(saga, Flow) == begun.is_flow:
+                    old = before.sagas.get(version_key(saga.name, saga.version)) if before else None
                     starting(begun.transaction)
-                    yield _Replay(app, saga, stored, rows[begun.transaction], is_defined=is_defined)
+                    replay = _FlowReplay if begun.is_flow else _Replay
+                    yield replay(app, saga, stored, rows[begun.transaction].current(stored), old)
             starting("")
 
 
-def _ledger_rows(
-    ledgers: Mapping[str, Snapshot], ids: Sequence[str]
-) -> dict[str, list[tuple[str, Row]]]:
-    """By transaction, the service and the row of each step that was sent a request."""
-    found = defaultdict(list)
+def _stored_rows(ledgers: Mapping[str, Snapshot], ids: Sequence[str]) -> dict[str, _Rows]:
+    found: dict[str, _Rows] = defaultdict(lambda: _Rows([], []))
     for service, ledger in ledgers.items():
         query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants
         for row in map(row_of, ledger.rows_in(query, ids)):
             # Damaged rows are reported by their service, and a tombstone has no request
             if row is not None and row.fingerprint:
-                found[row.transaction].append((service, row))
+                found[row.transaction].ledger.append((service, row))
+        for lock in filter(None, map(lock_of, load_lock_rows(ledger, ids))):
+            found[lock.row.transaction].locks.append((service, lock))
     return found
 
 
 class _Replay:
     """One transaction, read and built again by an app's code.
 
-    `is_defined` is False where no definition of its version is stored. Its ledger rows are then
-    the only evidence of its steps. They may date from code that was replaced long ago, so only
-    differences that would still harm the transaction count.
+    `definition` is None where none is stored for its version. Its ledger rows are then the only
+    evidence of its steps. They may date from code that was replaced long ago, so only differences
+    that would still harm the transaction count.
     """
 
     def __init__(
@@ -229,14 +307,13 @@ class _Replay:
         saga: Saga,
         stored: StoredTransaction,
         rows: list[tuple[str, Row]],
-        *,
-        is_defined: bool,
+        definition: SagaDefinition | None,
     ) -> None:
         self.id = stored.begun.transaction
-        self._app, self._saga, self._input = app, saga, stored.begun.input
-        self._is_defined = is_defined
+        self._app, self._saga, self._stored = app, saga, stored
+        self._definition, self._is_defined = definition, definition is not None
         self._service_rows, self._rows = rows, {row.step: row for _, row in rows}
-        self._refusal = Unfinished(self.id, saga.name, saga.version).refusal
+        self._refusal = partial(_refusal, stored.begun)
         self._decision = stored.decided.decision if stored.decided else None
         self._parked = {one.step for one in stored.parked} | {one.step for one in stored.resolved}
         self._is_quarantined = any(
@@ -249,9 +326,12 @@ class _Replay:
         self._check_steps()
         if self._is_quarantined:
             return
-        for row in self._rows.values():
+        for service, row in self._service_rows:
             if row.is_open:
-                self._check_held(row)
+                self._check_held(service, row)
+        self._check_requests(previous)
+
+    def _check_requests(self, previous: NextRequests) -> None:
         if self._is_defined or self._decision is None or any(map(self._is_next, self._saga.steps)):
             for step, context in self._contexts():
                 if step.name in self._rows:
@@ -261,7 +341,7 @@ class _Replay:
 
     def has_drifted(self, requests: NextRequests) -> bool:
         try:
-            if self._decision is not None:
+            if self._decision is not None or self._stored.begun.is_flow:
                 self.check(requests)
         except DefiniteError:
             return True
@@ -287,20 +367,28 @@ class _Replay:
     def _is_next(self, step: Step) -> bool:
         if step.name in self._rows or step.name in self._parked:
             return False
-        return self._decision is None or (self._decision is Decision.COMMIT and step.after_commit)
+        if self._decision is None:
+            return True
+        return step.after_commit if self._decision is Decision.COMMIT else step.after_abort
+
+    def _read_input(self) -> BaseModel:
+        return self._read_whole(
+            "input", _NEW_INPUT, self._saga.decode_input, self._stored.begun.input
+        )
 
     def _contexts(self) -> Iterator[tuple[Step, Context]]:
         """A builder gets the results that are known so far, and may not need the others."""
-        data = self._read("input", _NEW_INPUT, self._saga.decode_input, self._input)
-        self._check_complete("input", _NEW_INPUT, data, self._input)
+        data, abort = self._read_input(), _CANCELLED
+        if (decided := self._stored.decided) is not None:
+            abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
         results = {
             name: decode_plain(_as_reported(row.result))
             for name, row in self._rows.items()
             if row.result
         }
         for step in self._saga.steps:
-            known = sorted(self._saga.ancestors[step.name] & set(results))
-            yield step, Context(self.id, data, {name: results[name] for name in known})
+            known = {name: results[name] for name in self._saga.reads[step.name] if name in results}
+            yield step, Context(self.id, data, known, abort if step.after_abort else None)
 
     def _has_all_results(self, step: Step, context: Context) -> bool:
         return len(context.results) == len(self._saga.ancestors[step.name])
@@ -323,15 +411,14 @@ class _Replay:
             if has_voted and step.name not in self._rows and step.name not in self._parked:
                 raise self._refusal(f"step {step.name!r} was added")
 
-    def _check_held(self, row: Row) -> None:
+    def _check_held(self, service: str, row: Row) -> None:
         """Its commit or rollback will read the stored request and result."""
-        operation = operation_of(self._app, self._saga.by_name[row.step])
+        operation = operation_of(self._app, service, row.operation)
         what = f"request of step {row.step!r}"
         self._read(what, _NEW_OPERATION, operation.read_stored_request, row.request)
         if row.result:
             what = f"result of step {row.step!r}"
-            result = self._read(what, _NEW_OPERATION, operation.read_result, row.result)
-            self._check_complete(what, _NEW_OPERATION, result, _as_reported(row.result))
+            self._read_whole(what, _NEW_OPERATION, operation.read_result, row.result)
 
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
         """Before the decision a prepare may be retried, and must then have the very same bytes."""
@@ -368,13 +455,14 @@ class _Replay:
         if decode_plain(old) != decode_plain(new) and self._is_pure(step, context):
             raise self._other_request(step, "the previous code", old, new)
 
-    def _as_read(self, step: Step, request: bytes, *, must_fit: bool = False) -> bytes:
+    def _as_read(self, step: Step | LoggedStep, request: bytes, *, must_fit: bool = False) -> bytes:
         """Return a request as its service reads it, so that a new default is no difference.
 
         At most its fields must fit: a service may refuse values, as it could before.
         """
+        operation = operation_of(self._app, step.service, step.operation)
         try:
-            return encode_plain(operation_of(self._app, step).read_stored_request(request))
+            return encode_plain(operation.read_stored_request(request))
         except ValidationError as error:
             kinds = (item["type"] for item in error.errors())
             if must_fit and any(kind.endswith(("missing", "forbidden", "_type")) for kind in kinds):
@@ -417,6 +505,13 @@ class _Replay:
             why = describe_failure(error)
         raise self._refusal(f"the stored {what} cannot be read: {why}", remedy)
 
+    def _read_whole(
+        self, what: str, remedy: str, read: Callable[[bytes], BaseModel], payload: bytes
+    ) -> BaseModel:
+        model = self._read(what, remedy, read, payload)
+        self._check_complete(what, remedy, model, _as_reported(payload))
+        return model
+
     def _check_complete(self, what: str, remedy: str, model: BaseModel, payload: bytes) -> None:
         """A model ignores fields that it lacks, so a renamed field would get its default."""
         if not self._is_defined or (encoded := encode_plain(model)) == payload:
@@ -426,6 +521,98 @@ class _Replay:
                 raise self._refusal(
                     f"the stored {what} has the field {field!r}, which the new model lacks", remedy
                 )
+
+
+class _FlowReplay(_Replay):
+    """A flow's steps are in its records, and its function runs only before the decision."""
+
+    _saga: Flow
+
+    def _check_steps(self) -> None:
+        """Each logged step must be finished, by the same kind of handlers if it holds something."""
+        end = self._end()
+        logged = [step for stage in self._records().stages for step in stage.steps]
+        for step in (*logged, *end.locking, *end.performs):
+            self._check_deployed(step.name, step.service, step.operation)
+        kinds = self._definition.operations if self._definition else {}
+        for service, row in self._service_rows:
+            if row.is_open:
+                self._check_deployed(row.step, service, row.operation)
+                now = _handler_kind(self._app, service, row.operation)
+                if (was := kinds.get(f"{service}.{row.operation}", now)) != now:
+                    raise self._refusal(
+                        f"the handlers of step {row.step!r} were {was!r} and are now {now!r}",
+                        f"keep {service}.{row.operation} as it was, and add a new operation",
+                    )
+
+    def _check_deployed(self, step: str, service: str, operation: str) -> None:
+        deployed = self._app.by_service.get(service)
+        if deployed is None or operation not in deployed.operations():
+            raise self._refusal(
+                f"step {step!r} runs {service}.{operation}, which the app no longer has",
+                "keep that operation",
+            )
+
+    def _check_requests(self, previous: NextRequests) -> None:
+        if self._decision is Decision.ABORT:
+            if self._saga.steps:
+                super()._check_requests(previous)
+        elif previous.has_drifted or any(p.code == ErrorCode.REPLAY for p in self._stored.parked):
+            # The previous code cannot continue it either, so it must not block other changes
+            return
+        elif self._decision is None:
+            self._read_input()
+            self._check_events()
+            self._replay()
+        else:
+            for step in self._end().performs:
+                if step.name not in self._rows and step.name not in self._parked:
+                    self._as_read(step, step.request, must_fit=True)
+
+    def _is_next(self, step: Step) -> bool:
+        return self._decision is not None and super()._is_next(step)
+
+    def _check_events(self) -> None:
+        """An event that was removed matters only if the flow has waited for it: see `_replay`."""
+        for stored in self._records().events:
+            if event := self._saga.by_event.get(stored.event):
+                self._read_whole(f"event {event.name!r}", _NEW_INPUT, event.read, stored.body)
+
+    def _replay(self) -> None:
+        """Run the function up to its last stage. Without that stage's wake, it stops there."""
+        records = self._records()
+        if not records.stages:
+            return
+        last = records.stages[-1]
+        wakes = [woken for woken in records.wakes if woken.stage < last.number]
+        reached = FlowRecords(records.stages, wakes, records.events)
+        with closing(FlowRun(self._saga, self._stored.begun, None, reached)) as run:
+            following: Next = run.start(last.at_ms)
+            while isinstance(following, Send) and (answers := self._lock_answers(following)):
+                following = run.answer(answers, last.at_ms)
+        if isinstance(following, Fail):
+            raise self._refusal(following.message, _NEW_FUNCTION)
+
+    def _lock_answers(self, send: Send) -> list[StepAnswer]:
+        """The answers to locking steps, from their lock rows; none unless all have one."""
+        answers = []
+        for step in send.steps:
+            row = self._rows.get(step.name)
+            if not step.locking or row is None or not row.is_open:
+                return []
+            if row.fingerprint != fingerprint_of(step.operation, step.request):
+                raise self._refusal(
+                    f"the flow made a different request for {step.name} ({step.site})",
+                    _NEW_FUNCTION,
+                )
+            answers.append(StepAnswer(step.name, _as_reported(row.result)))
+        return answers
+
+    def _records(self) -> FlowRecords:
+        return self._stored.flow or FlowRecords()
+
+    def _end(self) -> FlowEnd:
+        return (self._stored.decided.flow if self._stored.decided else None) or FlowEnd()
 
 
 def _as_reported(result: bytes) -> bytes:
@@ -487,8 +674,8 @@ def version_key(saga: str, version: int) -> str:
     return f"{saga} {version}"
 
 
-def operation_of(app: App, step: Step) -> Operation:
-    return cast("BoundService", app.by_service[step.service]).bound[step.operation]
+def operation_of(app: App, service: str, operation: str) -> Operation:
+    return cast("BoundService", app.by_service[service]).bound[operation]
 
 
 def _saga(app: App, saga: Saga) -> SagaDefinition:
@@ -498,29 +685,43 @@ def _saga(app: App, saga: Saga) -> SagaDefinition:
         )
         for step in saga.steps
     }
-    return SagaDefinition(steps, saga.rollback_order.value)
+    operations = {
+        f"{service.name}.{name}": _handler_kind(app, service.name, name)
+        for service in (saga.services if isinstance(saga, Flow) else ())
+        for name in service.bound
+    }
+    return SagaDefinition(steps, saga.rollback_order.value, operations)
 
 
 def _kind(app: App, step: Step) -> str:
+    if step.is_performed:
+        return "after_commit" if step.after_commit else "after_abort"
+    return _handler_kind(app, step.service, step.operation)
+
+
+def _handler_kind(app: App, service: str, name: str) -> str:
     """Each kind of handler finds a prepared step's holds in another place. These are stored."""
-    if step.after_commit:
-        return "after_commit"
-    operation = operation_of(app, step)
+    operation = operation_of(app, service, name)
+    if operation.locks:
+        return "transact"
     if operation.is_async:
         return "async def"
-    kind = "def on SQL tables" if app.by_service[step.service].has_own_tables else "def"
+    kind = "def on SQL tables" if app.by_service[service].has_own_tables else "def"
     return kind if operation.ask is None else f"{kind} with ask"
 
 
 def _source_digest(app: App, app_path: str) -> str:
     """Digest the packages that define an app: its copy leaves installed packages out."""
+    flows = [saga for saga in app.sagas if isinstance(saga, Flow)]
     parts = [
         sys.modules.get(app_path.partition(":")[0]),
         *map(type, app.services),
         *(saga.input for saga in app.sagas),
         *(step.request for saga in app.sagas for step in saga.steps),
+        *(flow.run for flow in flows),
+        *(event.model for flow in flows for event in flow.events),
     ]
-    modules = {inspect.getmodule(part) for part in parts}
+    modules = {inspect.getmodule(one.func if isinstance(one, partial) else one) for one in parts}
     packages = {_package_of(one) for one in modules if one and getattr(one, "__file__", None)}
     digests = sorted(digest for package in packages for digest in _file_digests(package))
     return hashlib.sha256(b"".join(digests)).hexdigest()[:16]

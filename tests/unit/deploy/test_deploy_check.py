@@ -59,11 +59,11 @@ class Hostel:
     """The app's file, and the data on which it has run."""
 
     def __init__(self, folder: Path, data: Path | str) -> None:
-        self.folder, self.place = folder, place_at(data)
+        self.folder, self.place, self.source = folder, place_at(data), SOURCE
         self.deployed = App([], [])
 
     def load(self, *edits: Edit) -> App:
-        source = SOURCE
+        source = self.source
         for old, new in edits:
             assert old in source
             source = source.replace(old, new)
@@ -71,16 +71,16 @@ class Hostel:
         sys.modules.pop("edited_hostel", None)
         return load_app(APP)
 
-    def run(self, *guests: str, edits: tuple[Edit, ...] = ()) -> list[str]:
-        """Deploy the app and submit stays; returns their ids."""
+    def run(self, *guests: str, edits: tuple[Edit, ...] = (), lost: str = "") -> list[str]:
+        """Deploy the app and submit stays; returns their ids. Commands for `lost` get lost."""
         app = self.deployed = self.load(*edits)
-        with closing(Shop(self.place.path, app, uuid.uuid4().hex)) as shop:
+        with closing(Shop(self.place.data, app, uuid.uuid4().hex)) as shop:
             record = new_record(self.place, "log", app, APP, Settings(), supervision=Supervision())
             self.place.write_record(
                 replace(stopped(record), definitions=definitions_of(app, APP, ""))
             )
             for guest in guests:
-                shop.submit(guest, "stay", {"guest": guest})
+                shop.submit(guest, "stay", {"guest": guest}, until=lost)
         with closing(self.place.read_log()) as log:
             by_key = dict(log.rows("SELECT key, txn FROM transactions"))
         return [by_key[guest] for guest in guests]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.serializable import runner_for
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.coordinator import Coordinator
@@ -46,11 +47,14 @@ class Shop:
         self.log = LogStore(place.open_log("run"), "run", RETENTION_MS, clock=lambda: self.now_ms)
         self.stores = {name: Store(place.open_service(name, "run")) for name in app.by_service}
         self.runners = {
-            service.name: BatchRunner(service.name, service.bound, self.stores[service.name])  # type: ignore[attr-defined]
+            service.name: runner_for(service.name, service.bound, self.stores[service.name], None)  # type: ignore[attr-defined]
             for service in app.services
         }
         self.core = Coordinator(
-            {(saga.name, saga.version): saga for saga in app.sagas}, open_max=1_000
+            {(saga.name, saga.version): saga for saga in app.sagas},
+            open_max=1_000,
+            services=app.by_service,
+            serializable=app.serializable,
         )
         self.outcomes: dict[str, OutcomeMessage] = {}
         self._numbers: dict[int, str] = {}
