@@ -264,8 +264,8 @@ class QueryState(State):
 
 def _refuse_write(key: object) -> NoReturn:
     raise TypeError(
-        f"state[{key!r}]: a query only reads the state: write in prepare, commit, rollback or "
-        "perform"
+        f"state[{key!r}]: a query only reads the state: write in prepare, commit, rollback, "
+        "perform or transact"
     )
 
 
