@@ -11,21 +11,34 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
-from itertools import pairwise
+from functools import cached_property
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, Violation, judge, judge_unknown
+from raytx.orchestrator.admin.audit_rules import (
+    LOCKED,
+    Check,
+    Found,
+    Plan,
+    Violation,
+    judge,
+    judge_unknown,
+    plan_of,
+    rows_of,
+)
 from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.records import Resolved, State
+from raytx.orchestrator.core.records import FlowRecords, Resolved, State, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.runtime.participant import LedgerReader
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 
@@ -35,6 +48,11 @@ Progress = Callable[[str, int, int], None]
 EXAMPLES_PER_CHECK: Final = 10
 LISTED_MAX: Final = 100
 PROGRESS_EVERY: Final = 2_000
+# Inquiries remove an ownerless lock row within seconds. One that is still there after the log has
+# continued for this long is a violation.
+STALE_LOCK_MS_MAX: Final = 10 * 60_000
+# The records of one flow may have 16 MiB.
+_LOADED_AT_ONCE: Final = 32
 
 _SEVERITY: Final = {check: rank for rank, check in enumerate(Check)}
 _STATES: Final = {state.name.lower(): state for state in State}
@@ -74,6 +92,9 @@ class AuditReport(msgspec.Struct):
         totals: the sums that the services report.
         left_out: checks that were skipped, with the reason.
         losses: commits lost in failovers and restores; the remaining data is consistent.
+        sleeping: the flows among the `open` transactions that wait for an event or a timer.
+        locks: the lock rows of all services.
+        stale_locks: lock rows of transactions that ended recently, which inquiries will remove.
     """
 
     ok: bool = True
@@ -95,6 +116,9 @@ class AuditReport(msgspec.Struct):
     totals: dict[str, int] = msgspec.field(default_factory=dict)
     left_out: list[str] = msgspec.field(default_factory=list)
     losses: list[Loss] = msgspec.field(default_factory=list)
+    sleeping: int = 0
+    locks: int = 0
+    stale_locks: int = 0
 
     def add(self, violation: Violation) -> None:
         self.ok = False
@@ -179,24 +203,25 @@ class _Ledger:
 
     def __init__(self, service: str, reader: LedgerReader, report: AuditReport) -> None:
         self.service = service
-        self._rows = reader.states()
+        self._rows = rows_of(service, reader)
         self._report = report
-        self.head: StepState | None = next(self._rows, None)
+        self.head: Found | None = next(self._rows, None)
 
     def take(self, transaction: str) -> Iterator[Found]:
         """Yield the rows of a transaction, which must have the lowest remaining id."""
-        while self.head is not None and self.head.transaction == transaction:
-            yield Found(self.service, self.head)
+        while self.head is not None and self.head.row.transaction == transaction:
+            self._report.locks += self.head.row.state == LOCKED
+            yield self.head
             self._advance(transaction)
 
     def _advance(self, transaction: str) -> None:
         self.head = next(self._rows, None)
-        while self.head is not None and self.head.transaction < transaction:
+        while self.head is not None and self.head.row.transaction < transaction:
             text = (
                 f"the ledger of {self.service} is damaged: "
-                f"it has {self.head.transaction} after {transaction}"
+                f"it has {self.head.row.transaction} after {transaction}"
             )
-            self._report.add(Violation(Check.ORDER, self.head.transaction, text))
+            self._report.add(Violation(Check.ORDER, self.head.row.transaction, text))
             self.head = next(self._rows, None)
 
 
@@ -220,7 +245,12 @@ class _Audit:
         # Their ledger rows are not purged.
         self._kept = {txn for txn, found in now.items() if any(one.awaited for one in found)}
         self._purged_below = oldest_id(later.watermark_ms)
-        self._plans = {(saga.name, saga.version): Plan(saga.name, saga.steps) for saga in app.sagas}
+        self._app = app
+        self._plans = {
+            (saga.name, saga.version): Plan(saga.name, saga.steps, app.serializable)
+            for saga in app.sagas
+            if not isinstance(saga, Flow)
+        }
         # A key that was cancelled before it was submitted has a transaction without steps.
         self._plans["", 0] = Plan("", ())
         self._ledgers = [_Ledger(name, reader, self.report) for name, reader in ledgers.items()]
@@ -232,7 +262,7 @@ class _Audit:
     def check_transactions(self, progress: Progress) -> None:
         total = sum(self._later.counts().values())
         last = ""
-        for summary in self._later.iterate():
+        for summary, stored in self._transactions():
             if summary.transaction <= last:
                 text = (
                     "the index of the transaction log is damaged: "
@@ -242,7 +272,7 @@ class _Audit:
                 continue
             last = summary.transaction
             self._judge_unknown(below=last)
-            self._judge(summary)
+            self._judge(summary, stored)
             self.judged += 1
             if self.judged % PROGRESS_EVERY == 0:
                 progress("transactions", self.judged, total)
@@ -299,6 +329,11 @@ class _Audit:
                 f"missing rows of {plural(count, 'transaction')}: "
                 f"the app has no saga {saga!r} version {version}"
             )
+        if report.stale_locks:
+            report.left_out.append(
+                f"{plural(report.stale_locks, 'lock row')} of transactions that ended recently; "
+                "a running deployment removes them within seconds"
+            )
         if self._purged_rows:
             report.left_out.append(
                 f"{self._purged_rows} rows older than the retention period, whose transactions the "
@@ -306,16 +341,29 @@ class _Audit:
             )
         return report
 
-    def _judge(self, summary: TransactionSummary) -> None:
+    def _transactions(self) -> Iterator[tuple[TransactionSummary, StoredTransaction | None]]:
+        """Yield every transaction, with its records unless the app has a fixed plan for it."""
+        summaries = self._later.iterate()
+        while chunk := list(islice(summaries, _LOADED_AT_ONCE)):
+            ids = [one.transaction for one in chunk if (one.saga, one.version) not in self._plans]
+            loaded = (
+                {one.begun.transaction: one for one in self._later.load([], ids)} if ids else {}
+            )
+            yield from ((one, loaded.get(one.transaction)) for one in chunk)
+
+    def _judge(self, summary: TransactionSummary, stored: StoredTransaction | None) -> None:
         state = _STATES[summary.state]
         self._count(summary, state)
         self._keys.append(hash(summary.key))
         rows: list[Found] = []
         for ledger in self._ledgers:
             head = ledger.head
-            if head is not None and head.transaction == summary.transaction:
+            if head is not None and head.row.transaction == summary.transaction:
                 rows.extend(ledger.take(summary.transaction))
-        plan = self._plan(summary)
+        plan = self._plan(summary, stored)
+        has_locks = any(found.row.state == LOCKED for found in rows)
+        if has_locks:
+            stored = stored or self._later.stored(summary.transaction)
         verdict = judge(
             summary.transaction,
             state,
@@ -328,7 +376,10 @@ class _Audit:
                 and summary.transaction not in self._kept
             ),
             resolved=self._resolved_steps.get(summary.transaction, ()),
+            execution=stored.decided.execution if stored and stored.decided else 0,
+            at_rest=has_locks and summary.ended_ms + STALE_LOCK_MS_MAX < self._newest_ms,
         )
+        self.report.stale_locks += verdict.stale_locks
         self._moved += verdict.moved
         for violation in verdict.violations:
             self.report.add(violation)
@@ -349,6 +400,7 @@ class _Audit:
         else:
             counts.open += 1
             self.report.open += 1
+            self.report.sleeping += summary.sleeping
             if summary.parked:
                 self.report.parked += 1
                 if self.report.parked <= LISTED_MAX:
@@ -369,11 +421,26 @@ class _Audit:
             for one in steps[:LISTED_MAX]
         ]
 
-    def _plan(self, summary: TransactionSummary) -> Plan | None:
+    def _plan(self, summary: TransactionSummary, stored: StoredTransaction | None) -> Plan | None:
         plan = self._plans.get((summary.saga, summary.version))
+        if stored is not None and stored.flow is not None:
+            plan = plan_of(self._app, stored, self._earlier_records(stored))
         if plan is None:
             self._undefined[summary.saga, summary.version] += 1
         return plan
+
+    def _earlier_records(self, stored: StoredTransaction) -> FlowRecords | None:
+        """Return a flow's records as of before the ledgers were opened, if their votes matter."""
+        is_committed = stored.state in (State.COMMITTING, State.COMMITTED)
+        if is_committed or self._earlier.last_record == self._later.last_record:
+            return None
+        earlier = self._earlier.stored(stored.begun.transaction)
+        return (earlier and earlier.flow) or FlowRecords()
+
+    @cached_property
+    def _newest_ms(self) -> int:
+        """When the newest transaction began; unlike the clock, it stands still during a stop."""
+        return max(one.began_ms for one in self._later.find(TransactionQuery(limit=1)))
 
     def _earlier_state(self, transaction: str) -> State | None:
         stored = self._earlier.stored(transaction)
@@ -382,12 +449,16 @@ class _Audit:
     def _judge_unknown(self, below: str | None) -> None:
         """Judge rows that have no transaction in the log, up to the id `below` (None: all)."""
         while True:
-            heads = [one.head.transaction for one in self._ledgers if one.head is not None]
+            heads = [one.head.row.transaction for one in self._ledgers if one.head is not None]
             lowest = min(heads, default=None)
             if lowest is None or (below is not None and lowest >= below):
                 return
             rows = [found for ledger in self._ledgers for found in ledger.take(lowest)]
             violations = judge_unknown(lowest, rows, purged=lowest < self._purged_below)
             self._purged_rows += len(rows) - len(violations)
+            # A flow that slept beyond the retention period is purged as soon as it has ended.
+            if violations and lowest < self._purged_below and self._earlier_state(lowest) in _OPEN:
+                self._moved += 1
+                continue
             for violation in violations:
                 self.report.add(violation)

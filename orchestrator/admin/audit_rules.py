@@ -7,17 +7,28 @@ the ledgers. A row is valid if it fits any state that the transaction had in bet
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from enum import StrEnum
-from functools import partial
+from enum import Enum, StrEnum, auto
+from heapq import merge
 from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.records import State
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.records import (
+    Decision,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    State,
+    StoredTransaction,
+)
 from raytx.orchestrator.core.saga import Step
-from raytx.orchestrator.runtime.participant import StepState
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 
 ABSENT: Final = ""
+# The state of a lock row, which stands in for the PREPARED row at a serializable service.
+LOCKED: Final = "LOCKED"
 
 
 class Check(StrEnum):
@@ -37,7 +48,7 @@ class Check(StrEnum):
     TRANSACTION_LOG = "transaction_log"
     # The log has a Begun record for the transaction of every row.
     UNKNOWN_TRANSACTION = "unknown_transaction"
-    # Nothing is held for a transaction that has ended or does not exist.
+    # No hold or lock remains for a transaction that has ended or does not exist.
     ORPHAN_HOLD = "orphan_hold"
     # Each idempotency key has one transaction.
     UNIQUE_KEY = "unique_key"
@@ -55,37 +66,89 @@ class Violation(msgspec.Struct, frozen=True):
     text: str
 
 
+class _LockState(StepState, frozen=True):
+    execution: int
+
+
 class Found(NamedTuple):
     service: str
     row: StepState
 
 
+class Role(Enum):
+    """What the protocol does with a step, which determines the rows that it may have."""
+
+    PREPARED = auto()
+    # A flow's step whose yes vote is in the log, so that its hold must exist.
+    HELD = auto()
+    # A flow's step that is rolled back whatever the decision is.
+    ABANDONED = auto()
+    AFTER_COMMIT = auto()
+    AFTER_ABORT = auto()
+    # An after-abort step that was added or removed while its flow was open.
+    MAYBE_AFTER_ABORT = auto()
+
+
+class Planned(NamedTuple):
+    service: str
+    operation: str
+    role: Role
+
+
 class Plan:
-    """The ledger rows that a transaction must have, according to its saga."""
+    """The rows that a transaction must have; `serializable` names the services that lock."""
 
-    __slots__ = ("committed", "performs", "saga", "steps")
+    __slots__ = ("committed", "is_flow", "saga", "serializable", "steps")
 
-    def __init__(self, saga: str, steps: Sequence[Step]) -> None:
-        self.saga = saga
-        self.steps = {step.name: (step.service, step.operation) for step in steps}
-        self.performs = frozenset(step.name for step in steps if step.after_commit)
-        self.committed = {step.name: "DONE" if step.after_commit else "COMMITTED" for step in steps}
+    def __init__(
+        self,
+        saga: str,
+        steps: Sequence[Step] | Mapping[str, Planned],
+        serializable: Collection[str] = (),
+    ) -> None:
+        self.saga, self.serializable = saga, serializable
+        self.is_flow = isinstance(steps, Mapping)
+        self.steps = (
+            steps if isinstance(steps, Mapping) else {one.name: _planned(one) for one in steps}
+        )
+        # The rows of a committed transaction, in the usual case.
+        self.committed = {
+            (service, name, operation, "DONE" if role is Role.AFTER_COMMIT else "COMMITTED")
+            for name, (service, operation, role) in self.steps.items()
+            if ABSENT not in _ROWS[role][State.COMMITTED]
+        }
 
 
-# The row states that fit a state of the transaction; `ABSENT` = no row.
-_PREPARED_STEP: Final[Mapping[State, frozenset[str]]] = {
-    State.PREPARING: frozenset({ABSENT, "ASKED", "PREPARED", "REFUSED"}),
-    State.COMMITTING: frozenset({"PREPARED", "COMMITTED"}),
+_NO_ROW: Final = frozenset({ABSENT})
+_NO_HOLD: Final = _NO_ROW | {"REFUSED", "ROLLED_BACK"}
+_UNDECIDED: Final = _NO_ROW | {"ASKED", "PREPARED", LOCKED, "REFUSED"}
+_UNDOING: Final = _UNDECIDED | _NO_HOLD
+_DONE: Final = frozenset({"DONE"})
+_NEVER: Final = dict.fromkeys(State, _NO_ROW)
+_PREPARED_STEP: Final = {
+    State.PREPARING: _UNDECIDED,
+    State.COMMITTING: frozenset({"PREPARED", LOCKED, "COMMITTED"}),
     State.COMMITTED: frozenset({"COMMITTED"}),
-    State.ABORTING: frozenset({ABSENT, "ASKED", "PREPARED", "REFUSED", "ROLLED_BACK"}),
-    State.ABORTED: frozenset({ABSENT, "REFUSED", "ROLLED_BACK"}),
+    State.ABORTING: _UNDOING,
+    State.ABORTED: _NO_HOLD,
 }
-_PERFORMED_STEP: Final[Mapping[State, frozenset[str]]] = {
-    State.PREPARING: frozenset({ABSENT}),
-    State.COMMITTING: frozenset({ABSENT, "DONE"}),
-    State.COMMITTED: frozenset({"DONE"}),
-    State.ABORTING: frozenset({ABSENT}),
-    State.ABORTED: frozenset({ABSENT}),
+# The row states that fit each state of the transaction.
+_ROWS: Final[Mapping[Role, Mapping[State, frozenset[str]]]] = {
+    Role.PREPARED: _PREPARED_STEP,
+    Role.HELD: {
+        **_PREPARED_STEP,
+        State.PREPARING: frozenset({"PREPARED"}),
+        State.ABORTING: frozenset({"PREPARED", "ROLLED_BACK"}),
+        State.ABORTED: frozenset({"ROLLED_BACK"}),
+    },
+    Role.ABANDONED: {**_PREPARED_STEP, State.COMMITTING: _UNDOING, State.COMMITTED: _NO_HOLD},
+    Role.AFTER_COMMIT: {**_NEVER, State.COMMITTING: _NO_ROW | _DONE, State.COMMITTED: _DONE},
+    Role.AFTER_ABORT: {**_NEVER, State.ABORTING: _NO_ROW | _DONE, State.ABORTED: _DONE},
+    Role.MAYBE_AFTER_ABORT: {
+        **_NEVER,
+        State.ABORTING: _NO_ROW | _DONE,
+        State.ABORTED: _NO_ROW | _DONE,
+    },
 }
 # The states that a transaction has had, the present one included.
 _PATHS: Final[Mapping[State, tuple[State, ...]]] = {
@@ -99,18 +162,60 @@ _ENDED: Final = frozenset({State.COMMITTED, State.ABORTED})
 # The state of an ended transaction before every service had acknowledged.
 _UNFINISHED: Final = {State.COMMITTED: State.COMMITTING, State.ABORTED: State.ABORTING}
 # ASKED means that an external call may have reserved something.
-_HELD_ROWS: Final = frozenset({"PREPARED", "ASKED"})
+_HELD_ROWS: Final = frozenset({"PREPARED", "ASKED", LOCKED})
 _DECIDED_ROWS: Final = frozenset({"COMMITTED", "ROLLED_BACK", "DONE"})
 
 
 class Verdict(NamedTuple):
-    """A transaction's violations; `moved` means that a row fits only an earlier state."""
-
     violations: Sequence[Violation]
+    # Whether a row fits only an earlier state of the transaction.
     moved: bool = False
+    # Lock rows of an ended transaction that an inquiry may still remove.
+    stale_locks: int = 0
 
 
 _CLEAN: Final = Verdict(())
+
+
+def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
+    """Yield a service's ledger rows and lock rows, in id order."""
+    rows = (Found(service, row) for row in reader.states())
+    locks = [
+        Found(
+            service,
+            _LockState(one.row.transaction, one.row.step, one.row.operation, LOCKED, one.execution),
+        )
+        for one in reader.locks()
+    ]
+    return merge(rows, locks, key=lambda found: found.row.transaction) if locks else rows
+
+
+def plan_of(app: App, stored: StoredTransaction, voted: FlowRecords | None = None) -> Plan | None:
+    """Return a transaction's plan, or None if it needs a saga version that the app lacks.
+
+    A flow's plan comes from its records. If the ledgers were opened before those were read, `voted`
+    must be its records as of before that, because only their votes are certain to have rows.
+    """
+    begun, serializable = stored.begun, app.serializable
+    saga = next(
+        (one for one in app.sagas if (one.name, one.version) == (begun.saga, begun.version)), None
+    )
+    if stored.flow is None:
+        is_defined = saga is not None and not isinstance(saga, Flow)
+        return Plan(begun.saga, saga.steps, serializable) if saga and is_defined else None
+    steps = _flow_steps(stored, stored.flow, voted or stored.flow)
+    deployed = (
+        {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
+    )
+    if not stored.flow.stages:
+        if deployed is None and State.ABORTING in _PATHS[stored.state]:
+            return None
+        return Plan(begun.saga, steps | (deployed or {}), serializable)
+    logged = _logged(stored.flow.stages[0].after_abort, Role.AFTER_ABORT)
+    for name, one in (logged | (deployed or {})).items():
+        is_certain = name in logged and (deployed is None or name in deployed)
+        steps.setdefault(name, one if is_certain else one._replace(role=Role.MAYBE_AFTER_ABORT))
+    return Plan(begun.saga, steps, serializable)
 
 
 def judge(
@@ -122,6 +227,8 @@ def judge(
     earlier: Callable[[], State | None],
     purged: bool,
     resolved: Collection[str] = (),
+    execution: int = 0,
+    at_rest: bool = True,
 ) -> Verdict:
     """Judge a transaction that is in the log.
 
@@ -132,29 +239,36 @@ def judge(
         purged: whether the transaction is older than the watermark, so its rows may be gone.
         resolved: steps that an operator has resolved. Their services may still lag behind, but a
             row that contradicts the decision remains a violation.
+        execution: the one that the decision names, if any.
+        at_rest: whether inquiries have had the time to remove the lock rows of executions that the
+            transaction's shard no longer knew of when it ended.
     """
-    by_step = {found.row.step: found for found in rows}
-    observed = {step: found.row.state for step, found in by_step.items()}
-    extra = list(_check_definition(transaction, plan, rows)) if rows else []
-    if state is State.COMMITTED and plan is not None and observed == plan.committed and not extra:
-        return _CLEAN
-    fits = partial(_fits, plan=plan, observed=observed, purged=purged)
-    steps = {**plan.steps, **by_step} if plan else by_step
-    suspects = [step for step in steps if not fits(step, state)]
-    if not suspects:
-        return Verdict(extra)
-    between = states_between(earlier(), state)
-    lagging = (*between, _UNFINISHED.get(state, state))
-    wrong = [
-        step
-        for step in suspects
-        if not any(fits(step, one) for one in (lagging if step in resolved else between))
+    if state is State.COMMITTED and plan is not None and len(rows) == len(plan.committed):
+        observed = {(one[0], one[1].step, one[1].operation, one[1].state) for one in rows}
+        if observed == plan.committed:
+            return _CLEAN
+    execution = execution if State.COMMITTING in _PATHS[state] else 0
+    own = [found for found in rows if not _is_superseded(found, plan, execution)]
+    violations = list(_check_definition(transaction, plan, rows, own))
+    suspects = [
+        case
+        for case in _cases(state, plan, rows, own)
+        if not case.fits(state) and not (purged and case.row_state == ABSENT)
     ]
-    moved = len(wrong) < len([step for step in suspects if step not in resolved])
-    return Verdict(
-        [*extra, *(_mismatch(transaction, state, step, by_step.get(step), plan) for step in wrong)],
-        moved,
-    )
+    if not suspects:
+        return Verdict(violations)
+    between = states_between(earlier(), state)
+    moved, stale_locks = False, 0
+    for case in suspects:
+        if any(map(case.fits, between)):
+            moved = moved or case.step not in resolved
+        elif case.step in resolved and case.fits(_UNFINISHED.get(state, state)):
+            continue
+        elif not at_rest and case.may_await_inquiry(state):
+            stale_locks += 1
+        else:
+            violations.append(case.violation(transaction, state))
+    return Verdict(violations, moved, stale_locks)
 
 
 def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> list[Violation]:
@@ -167,7 +281,8 @@ def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> l
     missing = "but the log has no such transaction"
     for service, row in rows:
         if row.state in _HELD_ROWS:
-            text = f"{service} holds {row.operation!r} for step {row.step!r}, {missing}"
+            held = "locks" if row.state == LOCKED else repr(row.operation)
+            text = f"{service} holds {held} for step {row.step!r}, {missing}"
             violations.append(Violation(Check.ORPHAN_HOLD, transaction, text))
         elif not purged:
             text = f"{service} has step {row.step!r} as {row.state}, {missing}"
@@ -181,53 +296,132 @@ def states_between(earlier: State | None, now: State) -> tuple[State, ...]:
     return path[path.index(earlier) :] if earlier in path else path if earlier is None else (now,)
 
 
-def _fits(
-    step: str, state: State, plan: Plan | None, observed: Mapping[str, str], *, purged: bool
-) -> bool:
-    row_state = observed.get(step, ABSENT)
-    if row_state == ABSENT and purged:
-        return True
-    performs = (
-        row_state == "DONE" if plan is None or step not in plan.steps else step in plan.performs
-    )
-    return row_state in (_PERFORMED_STEP if performs else _PREPARED_STEP)[state]
+class _Case(NamedTuple):
+    """One step at one service, with the state of its row."""
 
+    step: str
+    service: str
+    role: Role
+    row_state: str
 
-def _mismatch(
-    transaction: str, state: State, step: str, found: Found | None, plan: Plan | None
-) -> Violation:
-    service = found.service if found else plan.steps[step][0] if plan else "?"
-    row_state = found.row.state if found else ABSENT
-    text = (
-        f"step {step!r} at {service} {f'is {row_state}' if row_state else 'has no row'}, "
-        f"but the transaction is {state.name}"
-    )
-    if row_state in _HELD_ROWS and state in _ENDED:
-        return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: its hold will never be released")
-    if row_state in _DECIDED_ROWS and state is State.PREPARING:
-        return Violation(
-            Check.DURABILITY, transaction, f"{text}: it acted on a decision that is not stored"
+    def fits(self, state: State) -> bool:
+        return self.row_state in _ROWS[self.role][state]
+
+    def may_await_inquiry(self, state: State) -> bool:
+        """A late prepare, or one from a crashed shard, can leave a lock row without an owner."""
+        is_undone = state is State.ABORTED or self.role is Role.ABANDONED
+        return self.row_state == LOCKED and is_undone
+
+    def violation(self, transaction: str, state: State) -> Violation:
+        has = {ABSENT: "has no row", LOCKED: "has a lock row"}.get(
+            self.row_state, f"is {self.row_state}"
         )
-    return Violation(Check.ATOMICITY, transaction, text)
+        text = f"step {self.step!r} at {self.service} {has}, but the transaction is {state.name}"
+        if self.role is Role.ABANDONED and State.COMMITTING in _PATHS[state]:
+            text += " without this step"
+        elif self.role is Role.HELD:
+            text += " and the log has this step's yes vote"
+        if self.row_state in _HELD_ROWS and state in _ENDED:
+            effect = (
+                "its keys stay locked"
+                if self.row_state == LOCKED
+                else "its hold will never be released"
+            )
+            return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: {effect}")
+        if self.row_state in _DECIDED_ROWS and state is State.PREPARING:
+            text += ": it acted on a decision that is not stored"
+            return Violation(Check.DURABILITY, transaction, text)
+        return Violation(Check.ATOMICITY, transaction, text)
+
+
+def _cases(
+    state: State, plan: Plan | None, rows: Sequence[Found], own: Sequence[Found]
+) -> Iterator[_Case]:
+    planned = plan.steps if plan else {}
+    by_step = {found.row.step: found for found in own}
+    performed = Role.AFTER_ABORT if State.ABORTING in _PATHS[state] else Role.AFTER_COMMIT
+    for step in {**planned, **by_step}:
+        found = by_step.get(step)
+        row_state = found.row.state if found else ABSENT
+        guessed = performed if row_state == "DONE" else Role.PREPARED
+        role = planned[step].role if step in planned else guessed
+        yield _Case(step, (found or planned[step]).service, role, row_state)
+    if len(own) < len(rows):
+        for service, row in sorted(
+            set(rows) - set(own), key=lambda one: (one.service, one.row.step)
+        ):
+            yield _Case(row.step, service, Role.ABANDONED, row.state)
+
+
+def _is_superseded(found: Found, plan: Plan | None, execution: int) -> bool:
+    """Return whether a row belongs to an execution that the log does not describe.
+
+    A flow's locking steps are logged only with its decision, and may differ between executions.
+    """
+    service, row = found
+    if isinstance(row, _LockState) and execution not in (0, row.execution):
+        return True
+    if plan is None or not plan.is_flow or service not in plan.serializable:
+        return False
+    return plan.steps.get(row.step, ())[:2] != (service, row.operation)
 
 
 def _check_definition(
-    transaction: str, plan: Plan | None, rows: Sequence[Found]
+    transaction: str, plan: Plan | None, rows: Sequence[Found], own: Sequence[Found]
 ) -> Iterator[Violation]:
-    """Find steps with two rows, and rows that belong to no step of the saga."""
-    seen: dict[str, str] = {}
+    """Find steps with two rows, rows of no planned step, and rows of the wrong kind of service."""
+    locked = {(service, row.step) for service, row in rows if row.state == LOCKED}
     for service, row in rows:
-        if row.step in seen:
+        if row.state != LOCKED and (service, row.step) in locked:
+            text = f"step {row.step!r} at {service} is {row.state}, but also has a lock row"
+            yield Violation(Check.EXACTLY_ONCE, transaction, text)
+        is_locking = row.state == LOCKED
+        if plan and row.state in _HELD_ROWS and is_locking != (service in plan.serializable):
+            has, kind = ("has a lock row", "not ") if is_locking else (f"is {row.state}", "")
+            text = f"step {row.step!r} at {service} {has}, but the service is {kind}serializable"
+            yield Violation(Check.DEFINITION, transaction, text)
+    seen: dict[str, str] = {}
+    for service, row in own:
+        if row.step in seen and (service, row.step) not in locked:
             text = f"step {row.step!r} has two rows, at {seen[row.step]} and at {service}"
             yield Violation(Check.EXACTLY_ONCE, transaction, text)
         seen[row.step] = service
-        if plan is None or plan.steps.get(row.step) == (service, row.operation):
+        expected = plan.steps.get(row.step) if plan else None
+        if plan is None or (expected and expected[:2] == (service, row.operation)):
             continue
-        expected = plan.steps.get(row.step)
+        source = "the log has" if plan.is_flow else f"saga {plan.saga!r} has"
         correct = (
-            f"but saga {plan.saga!r} has no such step"
-            if expected is None
-            else f"not {expected[1]!r} at {expected[0]}"
+            f"not {expected.operation!r} at {expected.service}"
+            if expected
+            else f"but {source} no such step"
         )
         text = f"step {row.step!r} ran {row.operation!r} at {service}, {correct}"
         yield Violation(Check.DEFINITION, transaction, text)
+
+
+def _planned(step: Step) -> Planned:
+    role = Role.AFTER_COMMIT if step.after_commit else Role.PREPARED
+    return Planned(step.service, step.operation, Role.AFTER_ABORT if step.after_abort else role)
+
+
+def _logged(steps: Sequence[LoggedStep], role: Role) -> dict[str, Planned]:
+    return {step.name: Planned(step.service, step.operation, role) for step in steps}
+
+
+def _flow_steps(
+    stored: StoredTransaction, records: FlowRecords, voted: FlowRecords
+) -> dict[str, Planned]:
+    decided = stored.decided
+    end = (decided and decided.flow) or FlowEnd()
+    steps = _logged(
+        [step for stage in records.stages for step in stage.steps] + end.locking, Role.PREPARED
+    )
+    if decided and decided.decision is Decision.COMMIT:
+        for name in steps.keys() - set(decided.commits or ()):
+            steps[name] = steps[name]._replace(role=Role.ABANDONED)
+        return steps | _logged(end.performs, Role.AFTER_COMMIT)
+    for stage in voted.stages:
+        for answer in stage.answers:
+            if not answer.code and answer.step in steps:
+                steps[answer.step] = steps[answer.step]._replace(role=Role.HELD)
+    return steps

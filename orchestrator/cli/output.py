@@ -41,6 +41,9 @@ EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
 _COMMAND = re.compile(r"`(raytx (?!test\b)[a-z]+(?:(?! --data)[^`])*)`")
 # Into a pipe, lines are wrapped only where they are longer than any terminal.
 PIPE_WIDTH = 200
+# Narrow tables show the start of an id: its time and partition, which few transactions share.
+# Every command accepts such a prefix.
+ID_CHARS = 14
 
 
 _INDENT = 4
@@ -286,7 +289,8 @@ def make_table(
         table.add_column(
             header,
             justify="right" if header in numbers else "left",
-            no_wrap=header in {"transaction", "state", "status", "pid", "time", "age", *numbers},
+            no_wrap=header
+            in {"transaction", "state", "status", "pid", "time", "age", "until", *numbers},
             overflow="fold",
         )
     for row in rows:
@@ -302,9 +306,10 @@ def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
     sagas = report.by_saga
     committed = sum(counts.committed for counts in sagas.values())
     aborted = sum(counts.aborted for counts in sagas.values())
+    sleeping = f" ({report.sleeping:,} sleeping)" if report.sleeping else ""
     total = Text(
         f"{committed:,} committed, {aborted:,} aborted, "
-        f"{report.open:,} open, {report.parked:,} parked"
+        f"{report.open:,} open{sleeping}, {report.parked:,} parked"
     )
     if len(sagas) <= 1:
         return [total]

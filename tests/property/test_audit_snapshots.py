@@ -66,7 +66,12 @@ def lawful_runs(draw: st.DrawFn) -> list[World]:
     if draw(st.booleans()):
         run.rows(dict.fromkeys(draw(st.permutations(list(STEPS))), "PREPARED"))
         run.log(State.COMMITTING)
-        run.rows({step: PLAN.committed[step] for step in draw(st.permutations([*STEPS, "tell"]))})
+        run.rows(
+            {
+                step: "DONE" if step == "tell" else "COMMITTED"
+                for step in draw(st.permutations([*STEPS, "tell"]))
+            }
+        )
         run.log(State.COMMITTED)
         return run.instants
     sent = draw(st.lists(st.sampled_from(sorted(STEPS)), unique=True))
@@ -89,7 +94,7 @@ def lawful_runs(draw: st.DrawFn) -> list[World]:
 def verdict(earlier: World, ledgers: dict[str, World], later: World) -> Verdict:
     assert later.log is not None
     rows = []
-    for step, (service, operation) in PLAN.steps.items():
+    for step, (service, operation, _) in PLAN.steps.items():
         state = ledgers[step].rows.get(step, "")
         if state:
             rows.append(Found(service, StepState(ID, step, operation, state)))

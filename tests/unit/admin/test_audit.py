@@ -16,7 +16,13 @@ from raytx.orchestrator.core.records import Begun, Resolved, State, StoredTransa
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit, StepState
+from raytx.orchestrator.runtime.participant import (
+    LedgerReader,
+    LedgerRow,
+    LockedStep,
+    ServiceAudit,
+    StepState,
+)
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
 
 if TYPE_CHECKING:
@@ -33,6 +39,8 @@ class Anything(BaseModel):
 
 class FakeService:
     """A participant that is only ever asked what it is."""
+
+    is_serializable = False
 
     def __init__(self, name: str, operations: Mapping[str, bool]) -> None:
         self.name = name
@@ -87,6 +95,14 @@ class FakeLog:
     problems: list[str] = field(default_factory=list)
     watermark_ms: int = 0
     assertions: dict[str, list[Resolved]] = field(default_factory=dict)
+    records: dict[str, StoredTransaction] = field(default_factory=dict)
+    last_record: int = 0
+
+    def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
+        return list(filter(None, map(self.stored, transactions)))
+
+    def find(self, query: Any) -> list[TransactionSummary]:
+        return self.summaries[::-1][: query.limit]
 
     def counts(self) -> dict[str, int]:
         return dict(Counter(one.state for one in self.summaries))
@@ -95,6 +111,8 @@ class FakeLog:
         yield from self.summaries
 
     def stored(self, transaction: str) -> StoredTransaction | None:
+        if transaction in self.records:
+            return self.records[transaction]
         for one in self.summaries:
             if one.transaction == transaction:
                 begun = Begun(
@@ -117,6 +135,10 @@ class FakeLedger:
     stored: list[LedgerRow] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
+    locked: list[LockedStep] = field(default_factory=list)
+
+    def locks(self) -> Iterator[LockedStep]:
+        return iter(self.locked)
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         raise AssertionError("the walk needs no requests and no results")
