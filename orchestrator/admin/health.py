@@ -16,6 +16,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
@@ -29,6 +30,7 @@ from raytx.orchestrator.values.redaction import redact
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
 REFUSAL_SHOWN_MS = 60_000
+LOCK_WAIT_MS_MAX = 10_000
 # The audit lists older losses too
 LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
@@ -291,16 +293,30 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
             )
 
 
+def lock_waits(observed: Observed) -> Iterator[Advice]:
+    """Report each service's longest lock wait, if it is unusually long."""
+    longest = {one.service: one for one in reversed(lock_waiters(observed.actors))}
+    for _, one in sorted(longest.items()):
+        if observed.now_ms - one.since_ms >= LOCK_WAIT_MS_MAX:
+            yield Advice(
+                Severity.WARN,
+                f"long lock wait: {one.describe(observed.now_ms)}",
+                f"`raytx show {one.holder}` says what the holder is waiting for; if it is "
+                "undecided, cancelling it releases its locks",
+            )
+
+
 def unfinished(observed: Observed) -> Iterator[Advice]:
     count = observed.backlog.unfinished
+    awake = " --no-sleeping" if observed.backlog.sleepers else ""
     if count:
         yield Advice(
             Severity.WARN,
             f"{count} decided but not finished, the oldest for "
             f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
             "still held",
-            "`raytx list --state open` lists them; `raytx show ID` says which service has not "
-            "acknowledged",
+            f"`raytx list --state open{awake}` lists them; `raytx show ID` says which service has "
+            "not acknowledged",
         )
 
 
@@ -342,6 +358,7 @@ RULES = (
     recovering,
     parked,
     in_doubt,
+    lock_waits,
     unfinished,
     restarting,
     paused,
@@ -361,6 +378,10 @@ _REMEDIES: dict[str, str] = {
     "the step is retried automatically",
     ErrorCode.BUILDER_FAILED: "fix the saga's request builder and deploy it",
     ErrorCode.UNKNOWN_SAGA: "deploy an app that has this version of the saga",
+    ErrorCode.FLOW_FAILED: "fix the flow's function and run `raytx reload`, or `raytx cancel ID`; "
+    "its holds stay until then",
+    ErrorCode.REPLAY: "the flow's function no longer matches its logged steps: restore it and run "
+    "`raytx reload`, or `raytx cancel ID`; its holds stay until then",
     ErrorCode.QUARANTINED: "its shard or service died repeatedly while running it: read that "
     "process's log first",
     ErrorCode.FAILOVER: "a failover or restore may have lost the decision: check the external "

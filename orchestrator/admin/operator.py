@@ -12,7 +12,7 @@ import msgspec
 from raytx.orchestrator.client.handle import OutcomeKind
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.core.records import Act, Pauses
+from raytx.orchestrator.core.records import Act, Pauses, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
@@ -62,6 +62,8 @@ class Selected(msgspec.Struct, frozen=True):
     transaction: str
     saga: str
     state: str
+    # Whether it is a flow that waits for an event or a timer.
+    sleeping: bool = False
 
 
 class Operator:
@@ -104,7 +106,7 @@ class Operator:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
         return self._act(
-            ActKind.RETRY, _with_state(selection, "open"), who, reason, dry_run=dry_run
+            ActKind.RETRY, with_defaults(selection, "open"), who, reason, dry_run=dry_run
         )
 
     def cancel(
@@ -112,7 +114,8 @@ class Operator:
     ) -> list[ActionResult]:
         """Abort transactions that are not decided yet.
 
-        A query without a state selects undecided transactions.
+        A query without a state selects undecided transactions. It selects sleeping flows only if it
+        has `sleeping=True` or a key, so that a search for old transactions does not cancel them.
 
         Args:
             selection: a query (whose limit applies) or a list of ids.
@@ -124,7 +127,7 @@ class Operator:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
         return self._act(
-            ActKind.CANCEL, _with_state(selection, "preparing"), who, reason, dry_run=dry_run
+            ActKind.CANCEL, with_defaults(selection, "preparing"), who, reason, dry_run=dry_run
         )
 
     def resolve(self, transaction: str, step: str, *, who: str, reason: str) -> ActionResult:
@@ -146,9 +149,7 @@ class Operator:
                 ErrorCode.INVALID_INPUT, "reason: say how the step was finished by hand"
             )
         (selected,) = self.select([transaction])
-        handle = self._client.act(
-            ActKind.RESOLVE, selected.transaction, who=who, reason=reason, step=step
-        )
+        handle = self._send(ActKind.RESOLVE, selected, who=who, reason=reason, step=step)
         return self._result(ActKind.RESOLVE, selected, handle, self._timeout_s)
 
     def pause(
@@ -202,19 +203,24 @@ class Operator:
             raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
         selected = self.select(selection)
         if dry_run:
-            return [_make_result(one, ActionStatus.DRY_RUN) for one in selected]
-        handles = [
-            self._client.act(kind, one.transaction, who=who, reason=reason) for one in selected
-        ]
+            return [
+                _refusal(kind, one) or _make_result(one, ActionStatus.DRY_RUN) for one in selected
+            ]
+        handles = [self._send(kind, one, who=who, reason=reason) for one in selected]
         until_s = time.monotonic() + self._timeout_s
         return [
             self._result(kind, one, handle, max(until_s - time.monotonic(), 0.001))
             for one, handle in zip(selected, handles, strict=True)
         ]
 
+    def _send(self, kind: ActKind, selected: Selected, **details: str) -> Handle | ActionResult:
+        return _refusal(kind, selected) or self._client.act(kind, selected.transaction, **details)
+
     def _result(
-        self, kind: ActKind, selected: Selected, handle: Handle, timeout_s: float
+        self, kind: ActKind, selected: Selected, handle: Handle | ActionResult, timeout_s: float
     ) -> ActionResult:
+        if isinstance(handle, ActionResult):
+            return handle
         try:
             outcome = handle.outcome(timeout_s)
         except DefiniteError as error:
@@ -292,7 +298,10 @@ class Operator:
 
 def select(log: LogReader, selection: Selection) -> list[Selected]:
     if isinstance(selection, TransactionQuery):
-        return [Selected(one.transaction, one.saga, one.state) for one in log.find(selection)]
+        return [
+            Selected(one.transaction, one.saga, one.state, one.sleeping)
+            for one in log.find(selection)
+        ]
     texts = dict.fromkeys(selection)
     if len(texts) > IDS_MAX:
         raise DefiniteError(
@@ -301,18 +310,37 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
     ids = list(dict.fromkeys(map(log.identify, texts)))
     stored = {one.begun.transaction: one for one in log.load([], ids)}
     return [
-        Selected(one, stored[one].begun.saga, stored[one].state.name.lower())
-        if one in stored
-        else Selected(one, "", _UNKNOWN_STATE)
+        _selected(stored[one]) if one in stored else Selected(one, "", _UNKNOWN_STATE)
         for one in ids
     ]
 
 
-def _with_state(selection: Selection, state: str) -> Selection:
-    """Restrict a query without a state to the transactions that the action applies to."""
-    if isinstance(selection, TransactionQuery) and selection.state is None:
-        return msgspec.structs.replace(selection, state=state)
-    return selection
+def _selected(stored: StoredTransaction) -> Selected:
+    sleeping = stored.flow is not None and stored.flow.wait is not None
+    return Selected(
+        stored.begun.transaction, stored.begun.saga, stored.state.name.lower(), sleeping
+    )
+
+
+def with_defaults(selection: Selection, state: str) -> Selection:
+    """Restrict a query to a state unless it has one, and omit sleepers unless it asks for them."""
+    if not isinstance(selection, TransactionQuery):
+        return selection
+    is_open_to_sleepers = selection.sleeping is not None or selection.key or selection.business_key
+    sleeping = selection.sleeping if is_open_to_sleepers else False
+    return msgspec.structs.replace(selection, state=selection.state or state, sleeping=sleeping)
+
+
+def _refusal(kind: ActKind, selected: Selected) -> ActionResult | None:
+    """Refuse to retry or resolve a sleeper, which has no step in progress."""
+    if not selected.sleeping or kind is ActKind.CANCEL:
+        return None
+    code = ErrorCode.NOT_RESOLVABLE if kind is ActKind.RESOLVE else ErrorCode.INVALID_INPUT
+    message = (
+        f"the flow is sleeping, so it has no step to {kind.name.lower()}: send its event with "
+        "`raytx signal`, or cancel it"
+    )
+    return _make_result(selected, ActionStatus.REFUSED, code, message)
 
 
 def _make_result(

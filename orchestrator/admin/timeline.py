@@ -7,22 +7,48 @@ voted.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from enum import StrEnum
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from math import log1p
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
-from raytx.orchestrator.core.records import Act, Begun, Decided, Decision, Ended, Parked, Resolved
+from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
+from raytx.orchestrator.core.flow_progress import logged_answers
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.core.records import (
+    WAKE_CANCELLED,
+    WAKE_DEADLINE_MS,
+    WAKE_SIGNALLED,
+    Act,
+    Begun,
+    Decided,
+    Decision,
+    Ended,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    Parked,
+    Resolved,
+    Signalled,
+    Staged,
+    State,
+    StepAnswer,
+    StoredTransaction,
+    Woken,
+)
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.trace_context import parse
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, LockedStep
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
@@ -30,14 +56,17 @@ from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
 
+if TYPE_CHECKING:
+    pass
+
 LOG_SOURCE = "log"
 # Events of the same millisecond are sorted by these ranks.
 _BEGUN, _PREPARED, _DECIDED, _FINISHED, _ENDED = range(5)
 # Where the longest gap is so many times the sum of all others, a true scale would show only it.
 _SKEWED = 12
-
-
-_ROW_FIELDS = ("operation", "state", "attempts", "code", "prepared_ms", "finished_ms")
+_NAMES_CHARS_MAX = 60
+LOCKS_SHOWN_MAX = 20
+_ROW_FIELDS = ("operation", "state", "attempts", "prepared_ms", "finished_ms")
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
@@ -56,6 +85,13 @@ class TimelineEvent(msgspec.Struct, frozen=True):
 
 # An event, and its rank among those of the same millisecond.
 Ranked = tuple[int, TimelineEvent]
+
+
+class HeldLock(msgspec.Struct, frozen=True):
+    # None stands for the set of all keys.
+    key: str | None
+    # shared, exclusive or insert
+    mode: str
 
 
 class StepView(msgspec.Struct, frozen=True):
@@ -78,11 +114,57 @@ class StepView(msgspec.Struct, frozen=True):
     # The steps that it waits for.
     after: list[str] = []
     after_commit: bool = False
+    after_abort: bool = False
+    # Of a flow: its stage (None for locking steps and performs), when it could first be sent, and
+    # whether it is rolled back although the flow commits.
+    stage: int | None = None
+    started_ms: int = 0
+    # When its answer was logged, which outlasts its ledger row.
+    answered_ms: int = 0
+    abandoned: bool = False
+    # The first keys that it has locked until the decision, and the number of all.
+    locks: list[HeldLock] = []
+    lock_count: int = 0
+
+    @property
+    def is_performed(self) -> bool:
+        return self.after_commit or self.after_abort
 
     @property
     def is_tombstone(self) -> bool:
         """Whether the step was rolled back before any prepare arrived."""
         return self.state == "ROLLED_BACK" and self.request is None
+
+
+class StageView(msgspec.Struct, frozen=True):
+    """A stage of a flow: the steps that it awaited together, or one wait."""
+
+    number: int
+    at_ms: int
+    steps: list[str]
+    wait: FlowWait | None = None
+    woken_ms: int = 0
+    # "event", "timeout", "timer" or "cancel", once the wait is over.
+    woken_by: str = ""
+
+
+class ReceivedEvent(msgspec.Struct, frozen=True):
+    event: str
+    item: str
+    body: Any
+    sender: str
+    at_ms: int
+
+
+class FlowView(msgspec.Struct, frozen=True):
+    """A flow's records. `wait` is set while it sleeps, and `value` once it has committed."""
+
+    stages: list[StageView]
+    events: list[ReceivedEvent]
+    wait: FlowWait | None
+    # Whether the wait's event has arrived, or the flow was cancelled, so that it is about to wake.
+    is_due: bool
+    value: Any
 
 
 class Timeline(msgspec.Struct, frozen=True):
@@ -117,6 +199,14 @@ class Timeline(msgspec.Struct, frozen=True):
     trace_id: str = ""
     sampled: bool = False
     waiting: list[Parked] = []
+    flow: FlowView | None = None
+    # Only while the deployment runs: the waits in which it is the waiter or the holder.
+    lock_waits: list[LockWaiter] = []
+
+    @property
+    def wait(self) -> FlowWait | None:
+        """What it is sleeping for, unless it has been cancelled."""
+        return self.flow.wait if self.flow and not self.decision else None
 
     def to_json(self) -> dict[str, Any]:
         plain: dict[str, Any] = msgspec.to_builtins(self)
@@ -129,6 +219,11 @@ class Timeline(msgspec.Struct, frozen=True):
             {"step": one.step, "reason": redact(one.message), "since_ms": one.at_ms}
             for one in self.waiting
         ]
+        plain["lock_waits"] = [one._asdict() for one in self.lock_waits]
+        if self.flow is not None:
+            plain["flow"]["wait"] = wait_json(self.flow.wait)
+            for stage, view in zip(plain["flow"]["stages"], self.flow.stages, strict=True):
+                stage["wait"] = wait_json(view.wait)
         return plain
 
 
@@ -161,6 +256,8 @@ def join_timeline(
     notes: Sequence[str] = (),
 ) -> Timeline:
     rows = [(name, row) for name, reader in ledgers.items() for row in reader.rows(transaction)]
+    locks = [(name, one) for name, reader in ledgers.items() for one in reader.locks(transaction)]
+    rows += [(name, one.row) for name, one in locks]
     stored = log.stored(transaction)
     if stored is None:
         raise _unknown(transaction, sorted({name for name, _ in rows}))
@@ -176,7 +273,7 @@ def join_timeline(
         state=stored.state.name,
         business_key=redact(begun.business_key),
         began_ms=begun.began_ms,
-        deadline_ms=begun.deadline_ms,
+        deadline_ms=_deadline_ms(stored),
         decision=stored.decided.decision.name if stored.decided else "",
         decided_ms=decided.at_ms,
         ended_ms=stored.ended_ms,
@@ -188,13 +285,22 @@ def join_timeline(
         recoveries=stored.recoveries,
         parked=list(stored.parked),
         input=redact(_plain(begun.input)),
-        steps=_steps(app, begun, rows),
+        steps=_steps(app, stored, rows, locks),
         events=[event for _, event in sorted(events, key=lambda one: (one[1].at_ms, one[0]))],
         notes=list(notes),
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
         waiting=list(stored.waits),
+        flow=_flow_view(stored.flow, stored.decided) if stored.flow else None,
     )
+
+
+def with_lock_waits(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
+    """Add the transaction's own lock waits, followed by the longest waits that it causes."""
+    waiters = [] if view.ended_ms else lock_waiters(statuses)
+    own = [one for one in waiters if one.transaction == view.transaction]
+    caused = [one for one in waiters if one.holder == view.transaction]
+    return replace(view, lock_waits=own + caused[:LOCKS_SHOWN_MAX])
 
 
 def tracebacks_of(found: Timeline, logs: Path) -> list[Traceback]:
@@ -211,7 +317,7 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
 
     match record := stored.record:
         case Begun(saga=""):
-            yield _BEGUN, event("key reserved by a cancel that arrived before its submit")
+            yield _BEGUN, event("key bound by a cancel before its submit")
         case Begun():
             yield _BEGUN, event(f"begun: {record.saga} version {record.version}")
         case Decided():
@@ -227,8 +333,22 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
         case Act():
             what = f"{record.kind.name.lower()} by {redact(record.who)}"
             yield _FINISHED, event(what, message=record.reason)
+        case Staged() | Signalled() | Woken():
+            yield _PREPARED, event(_flow_event(record))
         case Ended():
             yield _ENDED, event("ended")
+
+
+def _flow_event(record: Staged | Signalled | Woken) -> str:
+    if isinstance(record, Woken):
+        return "woken by its event" if record.by_event else "woken without an event"
+    if isinstance(record, Signalled):
+        sender = f" from {redact(record.sender)}" if record.sender else ""
+        return f"event {event_name(record.event, record.item)}{sender}"
+    if record.wait is not None:
+        return f"stage {record.number}: wait for {awaited(record.wait)}"
+    names = ", ".join(step.name for step in record.steps)
+    return f"stage {record.number}: {clipped(names, _NAMES_CHARS_MAX)}"
 
 
 def _identified(log: LogReader, text: str, notes: list[str]) -> str:
@@ -281,38 +401,156 @@ def _row_events(service: str, row: LedgerRow) -> Iterator[Ranked]:
         yield _FINISHED, event(last_ms, row.state)
 
 
-def _steps(app: App, begun: Begun, rows: Sequence[tuple[str, LedgerRow]]) -> list[StepView]:
-    """Return the saga's steps in order, followed by steps that only the ledgers have."""
-    views = {
-        step.name: StepView(
+def _steps(
+    app: App,
+    stored: StoredTransaction,
+    rows: Sequence[tuple[str, LedgerRow]],
+    locks: Sequence[tuple[str, LockedStep]],
+) -> list[StepView]:
+    """Return the known steps in order, followed by steps that only the services have."""
+    begun = stored.begun
+    defined = [
+        StepView(
             step.name,
             step.service,
             step.operation,
             after=list(step.after),
             after_commit=step.after_commit,
+            after_abort=step.after_abort,
         )
         for saga in app.sagas
         if (saga.name, saga.version) == (begun.saga, begun.version)
         for step in saga.steps
-    }
+    ]
+    logged = _flow_steps(stored.flow, stored.decided) if stored.flow else []
+    # Two executions of a flow may have run the same step name at different services.
+    views = {(one.step, one.service): one for one in (*logged, *defined)}
+    has_committed = stored.state in (State.COMMITTING, State.COMMITTED)
     for service, row in rows:
-        planned = views.get(row.step) or StepView(
-            row.step, "", "", after_commit=row.state == "DONE"
+        is_done = row.state == "DONE"
+        planned = views.get((row.step, service)) or StepView(
+            row.step,
+            service,
+            row.operation,
+            after_commit=is_done and has_committed,
+            after_abort=is_done and not has_committed,
+            abandoned=has_committed and stored.flow is not None,
         )
-        views[row.step] = msgspec.structs.replace(
+        views[row.step, service] = replace(
             planned,
-            service=service,
-            message=redact(row.message),
+            code=row.code or planned.code,
+            message=redact(row.message) or planned.message,
             request=redact(_json(row.request)),
             result=redact(_json(to_plain(row.result))),
             **{name: getattr(row, name) for name in _ROW_FIELDS},
         )
-    return list(views.values())
+    for service, lock in locks:
+        held = [
+            HeldLock(redact(key), mode) for key, mode in islice(lock.locks.items(), LOCKS_SHOWN_MAX)
+        ]
+        key = lock.row.step, service
+        views[key] = replace(views[key], locks=held, lock_count=len(lock.locks))
+    found = list(views.values())
+    return _in_flow_order(found, stored.flow, begun.began_ms) if stored.flow else found
+
+
+def _flow_steps(records: FlowRecords, decided: Decided | None) -> list[StepView]:
+    """Return a flow's steps as the log has them, which outlasts their ledger rows."""
+    end = (decided and decided.flow) or FlowEnd()
+    answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
+    answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
+    commits = None if decided is None or decided.commits is None else set(decided.commits)
+
+    def view(step: LoggedStep, **more: Any) -> StepView:
+        answer = answers.get(step.name) or StepAnswer(step.name)
+        return StepView(
+            step.name,
+            step.service,
+            step.operation,
+            code=answer.code,
+            message=redact(answer.message),
+            request=redact(_plain(step.request)),
+            result=redact(_plain(answer.result)),
+            answered_ms=answered_ms.get(step.name, 0),
+            **more,
+        )
+
+    def is_abandoned(step: LoggedStep) -> bool:
+        return commits is not None and step.name not in commits
+
+    return [
+        *(
+            view(step, stage=stage.number, started_ms=stage.at_ms, abandoned=is_abandoned(step))
+            for stage in records.stages
+            for step in stage.steps
+        ),
+        *(view(step, abandoned=is_abandoned(step)) for step in end.locking),
+        *(view(step, after_commit=True) for step in end.performs),
+        *(view(step, after_abort=True) for stage in records.stages for step in stage.after_abort),
+    ]
+
+
+def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -> list[StepView]:
+    """Sort by start time; for a locking step, that is the last event before its vote."""
+    known = sorted(
+        {
+            began_ms,
+            *(one.at_ms for one in records.wakes),
+            *(one.prepared_ms for one in steps if not one.is_performed),
+        }
+        - {0}
+    )
+    started = []
+    for step in steps:
+        earlier = known[: bisect_left(known, step.prepared_ms)] if step.prepared_ms else known
+        started.append(
+            replace(step, started_ms=step.started_ms or max(earlier[-1:], default=began_ms))
+        )
+    return sorted(
+        started, key=lambda one: (one.is_performed, not one.is_performed and one.started_ms)
+    )
+
+
+def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
+    wakes = {one.stage: one for one in records.wakes}
+    stages = []
+    for stage in records.stages:
+        view = StageView(stage.number, stage.at_ms, [step.name for step in stage.steps], stage.wait)
+        if stage.wait is not None and (woken := wakes.get(stage.number)):
+            cause = "event" if woken.by_event else "timeout" if stage.wait.event else "timer"
+            is_last = stage is records.stages[-1]
+            if (
+                is_last
+                and decided
+                and decided.code == ErrorCode.CANCELLED
+                and decided.at_ms <= woken.at_ms
+            ):
+                cause = "cancel"
+            view = replace(view, woken_ms=woken.at_ms, woken_by=cause)
+        stages.append(view)
+    events = [
+        ReceivedEvent(
+            one.event, redact(one.item), redact(_plain(one.body)), redact(one.sender), one.at_ms
+        )
+        for one in records.events
+    ]
+    value = redact(_plain(decided.flow.value)) if decided and decided.flow else None
+    return FlowView(
+        stages, events, records.wait, records.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED), value
+    )
+
+
+def _deadline_ms(stored: StoredTransaction) -> int:
+    """A sleeper's deadline is the end of its wait, and each wake starts a new one."""
+    records = stored.flow or FlowRecords()
+    if records.wait is not None:
+        return records.wait.until_ms
+    return records.wakes[-1].at_ms + WAKE_DEADLINE_MS if records.wakes else stored.begun.deadline_ms
 
 
 def _plain(payload: bytes) -> Any:
     try:
-        return _json(decode_plain(payload))
+        return _json(to_plain(decode_plain(payload)))
     except (msgspec.DecodeError, ValueError):
         return f"{len(payload)} bytes that are not msgpack"
 
@@ -339,6 +577,8 @@ class Phase(StrEnum):
     COMMIT = "commit"
     ROLLBACK = "rollback"
     PERFORM = "perform"
+    # A flow waits for an event or a timer.
+    SLEEP = "sleep"
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -355,6 +595,8 @@ class Lane(msgspec.Struct, frozen=True):
     service: str
     spans: list[Span]
     parked_ms: list[int]
+    # Instead of a step, a lane can show a flow's wait.
+    wait: StageView | None = None
 
 
 def lanes(view: Timeline, now_ms: int) -> list[Lane]:
@@ -363,9 +605,16 @@ def lanes(view: Timeline, now_ms: int) -> list[Lane]:
     found = []
     for step in view.steps:
         before = [by_name[name] for name in step.after if name in by_name]
-        spans = (_perform_spans if step.after_commit else _spans)(step, before, view, now_ms)
+        spans = (_perform_spans if step.is_performed else _spans)(step, before, view, now_ms)
         parked = [one.at_ms for one in view.events if (one.what, one.step) == ("parked", step.step)]
         found.append(Lane(step.step, step.service, _without_overlaps(spans), parked))
+    # Insert each wait before the first step that started after it.
+    for stage in reversed(view.flow.stages if view.flow else []):
+        if stage.wait is not None:
+            later = (at for at, step in enumerate(view.steps) if _follows(step, stage))
+            span = _span(Phase.SLEEP, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
+            lane = Lane(stage.wait.event or "timer", "wait", [span], [], stage)
+            found.insert(next(later, len(view.steps)), lane)
     return found
 
 
@@ -377,20 +626,31 @@ def times_of(view: Timeline, drawn: Sequence[Lane]) -> set[int]:
     return {max(at_ms, view.began_ms) for at_ms in times}
 
 
+def _follows(step: StepView, wait: StageView) -> bool:
+    """Locking steps and performs have no stage, and always come after every wait."""
+    return step.stage is None or step.stage > wait.number
+
+
 def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) -> Iterator[Span]:
     votes = [one.prepared_ms for one in before if one.state != "ASKED"]
     could_start = all(_voted_yes(one) for one in before)
-    ready_ms = max(votes, default=view.began_ms) if could_start else view.decided_ms or now_ms
+    ready_ms = (
+        max(votes, default=step.started_ms or view.began_ms)
+        if could_start
+        else view.decided_ms or now_ms
+    )
     if ready_ms > view.began_ms:
         yield Span(Phase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
     if could_start and not step.is_tombstone:
         voted_ms = 0 if step.state == "ASKED" else step.prepared_ms
-        yield _span(Phase.PREPARE, ready_ms, voted_ms, view.decided_ms, now_ms)
+        yield _span(Phase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms)
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
         if _voted_yes(step):
             yield _span(Phase.HELD, step.prepared_ms, view.decided_ms, 0, now_ms)
         if view.decided_ms:
-            phase = Phase.COMMIT if view.decision == "COMMIT" else Phase.ROLLBACK
+            phase = (
+                Phase.COMMIT if view.decision == "COMMIT" and not step.abandoned else Phase.ROLLBACK
+            )
             finished_ms = 0 if step.state == "PREPARED" else step.finished_ms
             yield _span(phase, view.decided_ms, finished_ms, view.ended_ms, now_ms)
 
@@ -398,8 +658,10 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
 def _perform_spans(
     step: StepView, before: list[StepView], view: Timeline, now_ms: int
 ) -> Iterator[Span]:
-    if view.decision != "COMMIT":
+    if view.decision != ("ABORT" if step.after_abort else "COMMIT"):
         return
+    if step.after_abort:
+        before = [one for one in view.steps if one.state == "ROLLED_BACK"]
     finished = [one.finished_ms or now_ms for one in before]
     ready_ms = max([view.decided_ms, *finished])
     if step.finished_ms:
@@ -440,7 +702,8 @@ class Scale:
         if self.compressed:
             gaps = [log1p(gap) for gap in gaps]
         whole = sum(gaps) or 1.0
-        self._columns = [round(passed / whole * width) for passed in accumulate(gaps, initial=0.0)]
+        columns = (round(passed / whole * width) for passed in accumulate(gaps, initial=0.0))
+        self._columns = dict(zip(self._times, columns, strict=False))
 
     def column(self, at_ms: int) -> int:
-        return self._columns[self._times.index(max(at_ms, self._times[0]))]
+        return self._columns[max(at_ms, self._times[0])]

@@ -12,10 +12,11 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
+from msgspec.structs import replace
 from rich.text import Text
 
 from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.admin.operator import ActionResult, Operator, Selection
+from raytx.orchestrator.admin.operator import ActionResult, Operator, Selection, with_defaults
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
     SECONDS_MAX,
@@ -98,6 +99,8 @@ def _bulk_command(name: str, about: str) -> Callable[..., None]:
             with _operator(data, timeout) as operator:
                 if isinstance(selection, TransactionQuery) and selection.code:
                     _note_unknown_code(place_at(data), selection)
+                if name == "cancel":
+                    _note_omitted_sleepers(operator, selection)
                 act = partial(getattr(operator, name), who=who or default_operator(), reason=reason)
                 if not (dry_run or yes or ids):
                     selection = _confirmed(name, act(selection, dry_run=True))
@@ -122,7 +125,8 @@ cancel = _bulk_command(
     "cancel",
     """Abort undecided transactions; exit 1 if one has already committed.
 
-    Without --state, filters select undecided transactions.
+    Without --state, filters select undecided transactions. Flows that wait for an event or a timer
+    are selected only by id, by --key or with --sleeping.
 
     Example: raytx cancel --saga place_order --older-than 10s --dry-run
     """,
@@ -304,6 +308,15 @@ def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
     with closing(LogReader(place.read_log())) as log:
         query = correct_names(query, log, lambda: deployed_names(place))
         print_note(unknown_code_hint(query.code, log))
+
+
+def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
+    if not isinstance(selection, TransactionQuery) or selection.sleeping is not None:
+        return
+    query = with_defaults(selection, "preparing")
+    assert isinstance(query, TransactionQuery)
+    if query.sleeping is False and operator.select(replace(query, sleeping=True, limit=1)):
+        print_note("sleeping flows also match, but are not selected: use --sleeping to cancel them")
 
 
 def _print_results(results: list[ActionResult], *, as_json: bool) -> None:

@@ -106,6 +106,9 @@ class Filters:
     parked: Annotated[
         bool | None, typer.Option(help="With or without a step that needs an operator.")
     ] = None
+    sleeping: Annotated[
+        bool | None, typer.Option(help="Only, or without, flows that wait for an event or a timer.")
+    ] = None
     key: Annotated[
         str | None, _filter("KEY", "Business key (such as an order id) or idempotency key.")
     ] = None
@@ -147,7 +150,8 @@ class Filters:
             )
         print_note(utc_remark("--since", self.since) or utc_remark("--until", self.until))
         since_ms = parse_time("--since", self.since)
-        same = {name: getattr(self, name) for name in ("saga", "code", "service", "parked", "key")}
+        names = ("saga", "code", "service", "parked", "sleeping", "key")
+        same = {name: getattr(self, name) for name in names}
         return TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
 
 

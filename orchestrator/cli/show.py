@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import typer
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.number_text import format_duration
+from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import (
+    FlowView,
     Lane,
     Phase,
     Scale,
+    StageView,
     StepView,
     Timeline,
     TimelineEvent,
@@ -22,7 +26,9 @@ from raytx.orchestrator.admin.timeline import (
     timeline,
     times_of,
     tracebacks_of,
+    with_lock_waits,
 )
+from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
     AppPath,
@@ -32,10 +38,25 @@ from raytx.orchestrator.cli.options import (
     existing,
     import_app,
 )
-from raytx.orchestrator.cli.output import ReasonLines, print_result, report_errors
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.cli.output import (
+    ReasonLines,
+    complete_commands,
+    print_note,
+    print_result,
+    report_errors,
+)
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact
 
+if TYPE_CHECKING:
+    pass
+
+_STATUS_S = 2.0
+_VALUE_CHARS_MAX = 1_000
 _STATE_STYLES = {
     "COMMITTED": "green",
     "ABORTED": "red",
@@ -53,6 +74,7 @@ _GLYPHS = {
     Phase.COMMIT: ("█", "#"),
     Phase.ROLLBACK: ("◄", "<"),
     Phase.PERFORM: ("■", "*"),
+    Phase.SLEEP: ("┄", "z"),
 }
 _STYLES = {
     Phase.WAIT: "dim",
@@ -61,6 +83,7 @@ _STYLES = {
     Phase.COMMIT: "green",
     Phase.ROLLBACK: "red",
     Phase.PERFORM: "magenta",
+    Phase.SLEEP: "yellow",
 }
 _PARKED = ("!", "bold yellow")
 
@@ -75,25 +98,33 @@ def show(
 ) -> None:
     """Show the timeline of one transaction, and the traceback if a service's code raised.
 
-    The deployment need not be running.
+    For a flow, it also shows the waits, the events received and the returned value. The deployment
+    need not be running, except to show who waits for which lock.
 
     Example: raytx show 01a20528b877ed0000000100000003e2
     """
     with report_errors(as_json=as_json):
         place = existing(data)
-        found = timeline(place.path, import_app(place, app, str(context.obj)), transaction)
+        deployed = import_app(place, app, str(context.obj))
+        found = timeline(place.path, deployed, transaction)
+        if deployed.serializable and not found.ended_ms and not found.wait:
+            found = with_lock_waits(found, _statuses(place))
         failed = tracebacks_of(found, place.path / "logs")
         plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
-        texts = [Text(f"\nstep {one.step}, attempt {one.attempt}:\n{one.text}") for one in failed]
+        texts = [Text(f"\n{_raised_by(one)}:\n{one.text}") for one in failed]
         print_result(plain, Group(render(found), *texts), as_json=as_json)
 
 
 def render(view: Timeline) -> RenderableType:
     now_ms = time.time_ns() // 1_000_000
-    bars: list[RenderableType] = [Text(), Waterfall(view, now_ms)] if view.steps else []
+    bars: list[RenderableType] = (
+        [Text(), Waterfall(view, now_ms)] if view.steps or (view.flow and view.flow.stages) else []
+    )
     return Group(
         _heading(view, now_ms),
         *bars,
+        *_lock_lines(view),
+        *(_flow_lines(view.flow, view.decision) if view.flow else ()),
         Text(),
         event_lines(view.events, view.began_ms),
         *map(Text, view.notes),
@@ -125,13 +156,22 @@ def _heading(view: Timeline, now_ms: int) -> Text:
             f"\nwaiting: step {one.step} since {iso(one.at_ms)} ({waited}): {redact(one.message)}",
             style="cyan",
         )
+    if view.flow and view.wait:
+        heading.append(
+            _sleep_text(view.wait, view.transaction, now_ms, is_due=view.flow.is_due), "cyan"
+        )
+    for waiter in view.lock_waits:
+        label = "blocked" if waiter.transaction == view.transaction else "blocking"
+        heading.append(f"\n{label}: {waiter.describe(now_ms)}", style="cyan")
     return heading
 
 
 def _took(view: Timeline, now_ms: int) -> str:
     if not view.decided_ms:
         undecided = format_duration(max(now_ms - view.began_ms, 0))
-        return f"undecided for {undecided}, deadline {iso(view.deadline_ms)}"
+        has_deadline = not view.wait and not (view.flow and view.parked)
+        deadline = f", deadline {iso(view.deadline_ms)}" if has_deadline else ""
+        return f"undecided for {undecided}{deadline}"
     decided = f"decided after {format_duration(max(view.decided_ms - view.began_ms, 0))}"
     ended = (
         f"ended after {format_duration(max(view.ended_ms - view.began_ms, 0))}"
@@ -140,6 +180,62 @@ def _took(view: Timeline, now_ms: int) -> str:
     )
     recovered = f", {view.recoveries} shard crashes without progress" if view.recoveries > 1 else ""
     return f"{decided}, {ended}{recovered}"
+
+
+def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) -> str:
+    text = (
+        f"\nsleeping: waiting for {awaited(wait)} since {iso(wait.since_ms)} "
+        f"({age(wait.since_ms, now_ms)}), until {iso(wait.until_ms)} ({age(wait.until_ms, now_ms)})"
+    )
+    if is_due:
+        return f"{text}\nthe event has arrived, and the flow is about to continue"
+    if not wait.event:
+        return text
+    item = " --item ITEM" if wait.item else ""
+    command = complete_commands(f"`raytx signal {transaction} {wait.event} BODY{item}`")
+    return f"{text}\nsend the event with {command}"
+
+
+def _lock_lines(view: Timeline) -> Iterator[Text]:
+    for step in view.steps:
+        if step.locks:
+            held = [f"{describe_lock(one.key)} ({one.mode})" for one in step.locks]
+            more = step.lock_count - len(held)
+            rest = f" and {more:,} more" if more else ""
+            yield Text(f"step {step.step} has locked at {step.service}: {', '.join(held)}{rest}")
+
+
+def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
+    for one in flow.events:
+        yield Text(f"event {event_name(one.event, one.item)}: {_one_line(one.body)}")
+    if decision == "COMMIT":
+        yield Text(f"value: {_one_line(flow.value)}")
+
+
+def _one_line(value: object) -> str:
+    """Shorten long values, which `--json` has in full."""
+    return clipped(json.dumps(value, ensure_ascii=False), _VALUE_CHARS_MAX)
+
+
+def _raised_by(one: Traceback) -> str:
+    return f"step {one.step}, attempt {one.attempt}" if one.step else "the flow's function"
+
+
+def _statuses(place: Place) -> list[dict[str, Any]]:
+    """Return the actors' statuses, or none if the deployment is not running."""
+    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
+
+    if not place.running():
+        return []
+    try:
+        deployment = attach(place.path)
+    except RaytxError as error:
+        print_note(f"lock waits are unknown: {error.message}")
+        return []
+    try:
+        return deployment.statuses(_STATUS_S)
+    finally:
+        deployment.stop()
 
 
 def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
@@ -191,12 +287,13 @@ class Waterfall:
             table.add_column(header, no_wrap=True, justify="right")
         table.add_column("state", overflow="fold")
         table.add_row("", "", self._marks(scale, width), "", "", "", "")
-        for lane, step in zip(self._lanes, self._view.steps, strict=True):
+        steps = iter(self._view.steps)
+        for lane in self._lanes:
             table.add_row(
                 Text(lane.step),
                 Text(lane.service),
                 _bar(lane, scale, width, plain=plain),
-                *self._details(step),
+                *(self._wait_details(lane.wait) if lane.wait else self._details(next(steps))),
             )
         return Group(table, self._legend(compressed=scale.compressed, plain=plain))
 
@@ -225,14 +322,18 @@ class Waterfall:
         voted = (
             step.prepared_ms
             and step.state != "ASKED"
-            and not step.after_commit
+            and not step.is_performed
             and not step.is_tombstone
         )
         done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
         done = f"+{format_duration(done_ms - began_ms)}" if done_ms else ""
         is_parked = any(one.step == step.step for one in self._view.parked)
         waits = any(one.step == step.step for one in self._view.waiting)
-        mark = "parked" if is_parked else "waiting" if waits else ""
+        waits = waits or any(
+            (one.transaction, one.step) == (self._view.transaction, step.step)
+            for one in self._view.lock_waits
+        )
+        mark = "parked" if is_parked else "waiting" if waits else "abandoned" * step.abandoned
         state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
         return [
             Text(f"+{format_duration(step.prepared_ms - began_ms)}" if voted else ""),
@@ -240,6 +341,11 @@ class Waterfall:
             Text(str(step.attempts or "")),
             Text(state),
         ]
+
+    def _wait_details(self, stage: StageView) -> list[Text]:
+        done = f"+{format_duration(stage.woken_ms - self._view.began_ms)}" if stage.woken_ms else ""
+        state = f"woken by {stage.woken_by}" if stage.woken_by else "sleeping"
+        return [Text(), Text(done), Text(), Text(state)]
 
     def _legend(self, *, compressed: bool, plain: bool) -> Text:
         present = {span.phase for lane in self._lanes for span in lane.spans}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from importlib.resources import files
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,8 +12,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.health import Advice, Severity, advise, is_healthy, observe
+from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
 from raytx.orchestrator.admin.number_text import number, plural
+from raytx.orchestrator.admin.waits import lock_wait_lines, lock_waiters
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.orchestrator.cli.output import complete_commands, print_result, report_errors
@@ -23,7 +24,6 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
-from raytx.orchestrator.transaction_log.queries import Waiting
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
@@ -66,17 +66,19 @@ def status(
             "losses": [one._asdict() for one in observed.losses],
             "code": {"digest": record.code, "changed": changed},
             "advice": [one._asdict() for one in advice],
-            "actors": actors,
+            "actors": [_without_keys(one) for one in actors],
+            "sleeping": [
+                {"saga": saga, "version": version, "transactions": count}
+                for (saga, version), count in sorted(observed.backlog.sleepers.items())
+            ],
+            "lock_waits": [one._asdict() for one in lock_waiters(actors)],
         }
         text = Group(
             output.deployment_text(record, place.data),
             "",
             output.actors_table(actors),
             "",
-            "open transactions: unknown"
-            if observed.unreadable
-            else plural(observed.backlog.open, "open transaction"),
-            *map(_waiting_text, observed.backlog.waiting),
+            *map(Text, backlog_lines(observed)),
             advice_text(advice),
         )
         print_result(result, text, as_json=as_json)
@@ -108,11 +110,26 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
     return table
 
 
-def _waiting_text(waiting: Waiting) -> Text:
-    return Text(
-        f"{waiting.transactions} waiting at {waiting.service}, step {waiting.step}; the oldest "
-        f"since {iso(waiting.since_ms)}: {waiting.reason}"
+def backlog_lines(observed: Observed) -> Iterator[str]:
+    backlog = observed.backlog
+    yield (
+        "open transactions: unknown"
+        if observed.unreadable
+        else plural(backlog.open, "open transaction")
     )
+    for one in backlog.waiting:
+        yield (
+            f"{one.transactions} waiting at {one.service}, step {one.step}; the oldest since "
+            f"{iso(one.since_ms)}: {one.reason}"
+        )
+    for (saga, version), count in sorted(backlog.sleepers.items()):
+        yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
+    yield from lock_wait_lines(observed.actors, observed.now_ms)
+
+
+def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
+    """Drop a status's lock waits, whose keys are not redacted yet."""
+    return {name: value for name, value in actor.items() if name != "lock_waits"}
 
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:

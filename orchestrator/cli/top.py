@@ -19,6 +19,7 @@ from rich.text import Text
 
 from raytx.orchestrator.admin.health import breakers_of, describe_pause
 from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
+from raytx.orchestrator.admin.waits import describe_lock, lock_waiters
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.orchestrator.cli.output import report_errors, styled_state
@@ -81,9 +82,19 @@ _SAGA_COLUMNS = {
     "p99 ms": "decide_p99_ms",
     "aborts so far": "codes",
 }
+_LOCK_COLUMNS = {
+    "lock waiter": "transaction",
+    "step": "step",
+    "service": "service",
+    "waiting for": "lock",
+    "held by": "holder",
+    "for": "waited",
+}
+_LOCK_ROWS_MAX = 5
 # Narrower terminals omit the following columns.
 _WIDE = 100
 _WIDE_ONLY = {
+    "step",
     "fsync p50",
     "fsync p99",
     "prepared",
@@ -179,6 +190,7 @@ def frame(before: Sequence[Status], after: Sequence[Status]) -> dict[str, Any]:
         "at_ms": window.at_ms,
         "seconds": window.seconds,
         "totals": _totals(window),
+        "lock_waits": [one._asdict() for one in lock_waiters(after)],
         "sagas": [_saga(name, own) for name, own in sagas.items()],
         "services": [
             _service(one, window) | {"breaker": breakers.get(one["role"])}
@@ -201,6 +213,8 @@ def _totals(window: MetricsWindow) -> dict[str, Any]:
         "parked": window.of(LOG).total("parked"),
         "in_doubt": window.services.total("in_doubt"),
         "fenced": shards.total("fenced"),
+        "sleeping": window.of(LOG).total("sleepers"),
+        "lock_waiters": window.services.total("lock_waiters"),
     }
 
 
@@ -226,7 +240,10 @@ def _service(status: Status, window: MetricsWindow) -> dict[str, Any]:
         "retries_per_s": shards.rate("retries", service=name),
         "timeouts_per_s": shards.rate("timeouts", service=name),
         "waiting": shards.total("waiting", service=name),
-        **{gauge: own.total(gauge) for gauge in ("held", "in_doubt")},
+        **{
+            gauge: own.total(gauge) for gauge in ("held", "in_doubt", "lock_waiters", "locked_keys")
+        },
+        **_quantiles(own, "lock_wait", "lock_wait_ms"),
     }
 
 
@@ -273,6 +290,7 @@ def view(found: Mapping[str, Any], heading: str, remarks: list[str], width: int)
     sections = [
         _totals_text(found["totals"]),
         _table(_SERVICE_COLUMNS, [one | _latency(one) for one in found["services"]], width),
+        _table(_LOCK_COLUMNS, _lock_rows(found), width),
         _table(_SHARD_COLUMNS, found["shards"], width),
         _table(_LOG_COLUMNS, [found["log"]], width) if found["log"] else no_log,
         _table(_SAGA_COLUMNS, found["sagas"], width),
@@ -299,6 +317,8 @@ def _totals_text(totals: Mapping[str, Any]) -> RenderableType:
     for name in ("parked", "in_doubt", "fenced"):
         label = "prepared but undecided" if name == "in_doubt" else name
         now.append(f"   {label} {number(totals[name])}", "bold yellow" if totals[name] else "")
+    for name, label in (("sleeping", "sleeping"), ("lock_waiters", "waiting for locks")):
+        now.append(f"   {label} {number(totals[name])}" if totals[name] else "")
     return Group(Text("   ".join(rates)), Text("   ".join(latencies)), now)
 
 
@@ -306,6 +326,16 @@ def _latency(service: Mapping[str, Any]) -> dict[str, Any]:
     """Return the latency of a service's prepares, or of its performs if it has no prepares."""
     phase = "finish" if service["prepare_p50_ms"] is None else "prepare"
     return {name: service[f"{phase}_{name}"] for name in ("p50_ms", "p99_ms")}
+
+
+def _lock_rows(found: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [
+        one
+        | {name: one[name][: output.ID_CHARS] for name in ("transaction", "holder")}
+        | {"lock": describe_lock(one["key"])}
+        | {"waited": format_duration(max((found["at_ms"] or 0) - one["since_ms"], 0))}
+        for one in found["lock_waits"][:_LOCK_ROWS_MAX]
+    ]
 
 
 def _table(columns: Mapping[str, str], rows: list[dict[str, Any]], width: int) -> Table | None:

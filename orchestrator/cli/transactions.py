@@ -15,8 +15,9 @@ from msgspec.structs import asdict
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.number_text import format_duration
+from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
+from raytx.orchestrator.admin.waits import awaited, wait_json
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
@@ -52,10 +53,7 @@ from raytx.orchestrator.values.redaction import redact
 
 WIDE = 130
 # The terminal width from which a column is shown.
-_WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100}
-# Narrower ones show the first digits of an id: its time and partition, which few transactions
-# share. Every command accepts them.
-ID_CHARS = 14
+_WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100, "until": 100}
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 
 
@@ -72,6 +70,8 @@ def list_transactions(
     as_json: Json = False,
 ) -> None:
     """List transactions, newest first. The deployment need not be running.
+
+    A flow that waits for an event or a timer is shown as sleeping. Its --state is preparing.
 
     Example: raytx list --state aborted --service payment --since 15m
     """
@@ -94,7 +94,9 @@ def list_transactions(
 def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
     is_wide = width >= WIDE
     cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
-        "transaction": lambda one: one.transaction if is_wide else one.transaction[:ID_CHARS],
+        "transaction": lambda one: (
+            one.transaction if is_wide else one.transaction[: output.ID_CHARS]
+        ),
         "state": _state,
         "saga": lambda one: one.saga + (f" v{one.version}" if is_wide or one.version > 1 else ""),
         "business key": lambda one: redact(one.business_key) or "-",
@@ -103,6 +105,11 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
         "code": lambda one: ", ".join(dict.fromkeys(code for code, _ in _reasons(one))),
         "service/step": lambda one: ", ".join(dict.fromkeys(step for _, step in _reasons(one))),
     }
+    if any(one.wait for one in found):
+        cells["waiting for"] = lambda one: awaited(one.wait) if one.wait else ""
+        cells["until"] = lambda one: age(one.wait.until_ms, now_ms) if one.wait else ""
+        if not any(map(_reasons, found)):
+            del cells["code"], cells["service/step"]
     headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
     return output.make_table(
         *headers, rows=([cells[name](one) for name in headers] for one in found)
@@ -116,11 +123,12 @@ def _summary_json(one: TransactionSummary) -> dict[str, Any]:
         for step in one.parked_steps
     ]
     found = msgspec.to_builtins(one) | {"parked_steps": [["parked", *step] for step in parked]}
-    return {**redact(found), "transaction": one.transaction}
+    return {**redact(found), "transaction": one.transaction, "wait": wait_json(one.wait)}
 
 
 def _state(one: TransactionSummary) -> Text:
-    state = styled_state(one.state)
+    is_asleep = one.sleeping and not one.decided_ms
+    state = Text("sleeping", "cyan") if is_asleep else styled_state(one.state)
     return state.append(" parked", style="bold yellow") if one.parked else state
 
 

@@ -25,6 +25,7 @@ from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.queries import Backlog
 
 NOW_MS = 1_000_000
+LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
 
 
 def actor(name: str = "service-payment", state: str = "serving", **more: Any) -> dict[str, Any]:
@@ -156,6 +157,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "asks for the decision automatically",
         ),
         ({"unauthenticated": "192.0.2.7:6379"}, "warn", "192.0.2.7:6379", "RAY_AUTH_MODE=token"),
+        (
+            {"actors": [actor("service-wallet", role="wallet", lock_waits=[LOCK_WAIT])]},
+            "warn",
+            'a step pay has waited 12.00 s for key "ann" at wallet, held by b',
+            "raytx show b",
+        ),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
         (
             {"unreadable": "no server"},

@@ -47,6 +47,8 @@ class Purchase(BaseModel):
 class Shop:
     """A participant whose database cannot be read."""
 
+    is_serializable = False
+
     def __init__(self, name: str, operations: Mapping[str, bool]) -> None:
         self.name = name
         self._operations = operations
@@ -70,6 +72,9 @@ class MemoryLedger:
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         return (row for row in self._stored if transaction in (None, row.transaction))
+
+    def locks(self, transaction: str | None = None) -> list[object]:
+        return []
 
     def states(self) -> Iterator[StepState]:
         return (

@@ -75,7 +75,7 @@ def complete(shell: str, line: str) -> str:
     ("line", "offered"),
     [
         ("raytx res", {"resolve", "resume"}),
-        ("raytx list --s", {"--state", "--saga", "--service", "--since"}),
+        ("raytx list --s", {"--state", "--saga", "--service", "--since", "--sleeping"}),
         ("raytx cancel --data orders --dr", {"--dry-run"}),
         ("raytx up --no-", {"--no-dashboard"}),
         ("raytx chaos --zom", {"--zombies"}),

@@ -45,6 +45,7 @@ class FakeConnection:
         self.status = ConnectionStatus(ConnectionState.DOWN, BEGAN_MS, "no deployment runs")
         self.requested: list[tuple[str, dict[str, Any]]] = []
         self.answers: dict[str, Any] = {}
+        self.signals: list[tuple[Any, ...]] = []
         self.metrics = RecentMetrics()
 
     def attach(self, *statuses: dict[str, Any], at_ms: int = BEGAN_MS) -> None:
@@ -63,6 +64,11 @@ class FakeConnection:
         if isinstance(answer, Exception):
             raise answer
         return answer
+
+    def signal(self, transaction: str, event: Any, body: Any, item: str, who: str) -> None:
+        if "signal" in self.answers:
+            raise self.answers["signal"]
+        self.signals.append((transaction, event.name, body, item, who))
 
 
 def status_of(name: str, role: str = "", state: str = "serving", **more: Any) -> dict[str, Any]:
@@ -107,9 +113,14 @@ def begun(number: int, saga: str = "open_books", business_key: str = "") -> Begu
     )
 
 
-def write_log(directory: DataDirectory, records: list[Record], paused: Act | None = None) -> None:
+def write_log(
+    directory: DataDirectory,
+    records: list[Record],
+    paused: Act | None = None,
+    services: Any = shop.by_service,
+) -> None:
     directory.prepare()
-    directory.create_stores(shop.by_service)
+    directory.create_stores(services)
     store = LogStore(SqliteLogTables(directory.log_path, "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
     store.append(

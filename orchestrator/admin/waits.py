@@ -1,0 +1,102 @@
+"""Describes what transactions are waiting for: locks, events and timers.
+
+Lock waiters exist only in the memory of a running service. Keys and event items are users' text,
+so they are redacted here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.admin.number_text import format_duration, plural
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.telemetry.metrics import total
+from raytx.orchestrator.values.redaction import redact
+
+if TYPE_CHECKING:
+    pass
+
+_LINES_MAX = 5
+_QUOTED_CHARS_MAX = 80
+
+
+class LockWaiter(NamedTuple):
+    """A step that waits for a lock; `holder` holds it, or is ahead in the queue."""
+
+    service: str
+    transaction: str
+    step: str
+    # None stands for the set of all keys, which scans lock.
+    key: str | None
+    holder: str
+    since_ms: int
+
+    @property
+    def lock(self) -> str:
+        return describe_lock(self.key)
+
+    def describe(self, now_ms: int) -> str:
+        waited = format_duration(max(now_ms - self.since_ms, 0))
+        return (
+            f"{self.transaction} step {self.step} has waited {waited} for {self.lock} at "
+            f"{self.service}, held by {self.holder}"
+        )
+
+
+def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
+    """Return the waiters that the actors report, the longest wait first.
+
+    Shards report more of them, but a service knows the current holder, so its report wins.
+    """
+    found = {}
+    for status in sorted(statuses, key=lambda status: status["name"].startswith("service-")):
+        for wait in status.get("lock_waits") or ():
+            found[wait["transaction"], wait["step"]] = LockWaiter(
+                wait.get("service", status["role"]),
+                wait["transaction"],
+                wait["step"],
+                redact(wait["key"]),
+                wait["holder"],
+                wait["since_ms"],
+            )
+    return sorted(found.values(), key=lambda one: one.since_ms)
+
+
+def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[str]:
+    """Describe the longest lock waits, below a line that counts all of them."""
+    waiters = lock_waiters(statuses)
+    if not waiters:
+        return []
+    count = max(
+        int(sum(total(one.get("figures"), "lock_waiters") for one in statuses)), len(waiters)
+    )
+    longest = f"; the {_LINES_MAX} longest waits" if count > _LINES_MAX else ""
+    lines = [f"  {one.describe(now_ms)}" for one in waiters[:_LINES_MAX]]
+    return [f"{plural(count, 'step')} waiting for a lock{longest}:", *lines]
+
+
+def describe_lock(key: str | None) -> str:
+    return "the set of all keys" if key is None else f"key {quoted(key)}"
+
+
+def awaited(wait: FlowWait) -> str:
+    """Name what a flow waits for, such as `approval`, `approval "line 2"` or `a timer`."""
+    return event_name(wait.event, wait.item) if wait.event else "a timer"
+
+
+def event_name(event: str, item: str) -> str:
+    return f"{event} {quoted(item)}" if item else event
+
+
+def wait_json(wait: FlowWait | None) -> dict[str, Any] | None:
+    return None if wait is None else msgspec.structs.asdict(wait) | {"item": redact(wait.item)}
+
+
+def quoted(text: str) -> str:
+    """Quote a user's text on one line, redacted and shortened."""
+    shown = clipped(redact(text), _QUOTED_CHARS_MAX)
+    return '"' + shown.replace("\n", "\\n").replace("\t", "\\t").replace('"', '\\"') + '"'

@@ -1,0 +1,254 @@
+"""Flows and locks in `list`, `show`, `watch`, `status`, `top` and the operator actions."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from raytx import OutcomeKind, TransactionQuery
+from raytx.orchestrator.admin.health import Observed, advise
+from raytx.orchestrator.admin.operator import Operator
+from raytx.orchestrator.admin.timeline import Phase, join_timeline, lanes, timeline, with_lock_waits
+from raytx.orchestrator.admin.waits import lock_waiters
+from raytx.orchestrator.cli.show import render
+from raytx.orchestrator.cli.status import backlog_lines
+from raytx.orchestrator.cli.top import frame, view
+from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.transaction_log.reader import LogReader
+from unit.cli.test_operate import Client, outcome, run
+from unit.console import market
+from unit.console.market import (
+    AWAKE,
+    CANCELLED,
+    COMMITTED,
+    DAY_MS,
+    PARKED,
+    SLEEPING,
+    TIMER,
+    WITH_ITEM,
+    lock_wait,
+)
+from unit.console.site import BEGAN_MS, status_of, transaction_id, write_log
+
+KEY = '[bold]tok_canary\x1b[2J\n"x"'
+SHOWN_KEY = r'key "[bold][redacted]\x1b[2J\n\"x\""'
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = DataDirectory(tmp_path_factory.mktemp("flows") / "data")
+    write_log(directory, market.flow_records(), services=market.app.by_service)
+    return directory.path
+
+
+def printed(data: Path, *arguments: str) -> str:
+    app = ["--app", market.PATH] if arguments[0] == "show" else []
+    result = run(*arguments, "--data", data, *app)
+    assert result.exit_code == 0, result.output
+    assert not re.search("canary|tok_item", result.stdout)
+    return result.stdout
+
+
+def drawn(renderable: Any) -> str:
+    sheet = io.StringIO()
+    Console(file=sheet, width=220).print(renderable)
+    return sheet.getvalue()
+
+
+def test_list_says_what_sleepers_wait_for(data: Path) -> None:
+    text = printed(data, "list", "--sleeping")
+    assert re.search(f"{SLEEPING} +sleeping .* approval +\\d+d\\d+h ago", text)
+    assert re.search(f"{TIMER} +sleeping .* a timer", text)
+    assert re.search(f"{CANCELLED} +aborting", text)
+    assert "waiting for" not in printed(data, "list", "--no-sleeping")
+
+
+def test_the_json_of_list_only_gains_fields(data: Path) -> None:
+    found = {
+        one["transaction"]: one
+        for one in json.loads(printed(data, "list", "--json"))["transactions"]
+    }
+    assert (found[SLEEPING]["state"], found[SLEEPING]["sleeping"]) == ("preparing", True)
+    assert found[SLEEPING]["wait"] == {
+        "event": "approval",
+        "item": "",
+        "since_ms": BEGAN_MS + 9,
+        "until_ms": BEGAN_MS + 3 * DAY_MS,
+    }
+    assert (found[PARKED]["wait"], len(found[PARKED]["parked_steps"][0])) == (None, 7)
+
+
+def test_show_of_a_sleeper(data: Path) -> None:
+    text = printed(data, "show", SLEEPING)
+    assert re.search(
+        r"waiting for approval since 2025-11-22T18:40:00.009Z .* until 2025-11-25T", text
+    )
+    assert f"`raytx signal {SLEEPING} approval" in text
+    assert "deadline" not in text
+    assert "--item" in printed(data, "show", WITH_ITEM)
+    assert "raytx signal" not in printed(data, "show", TIMER) + printed(data, "show", CANCELLED)
+    assert json.loads(printed(data, "show", WITH_ITEM, "--json"))["flow"]["wait"][
+        "item"
+    ].startswith("[redacted]")
+
+
+def test_show_of_a_committed_flow(data: Path) -> None:
+    text = printed(data, "show", COMMITTED)
+    for part in ("FULL abandoned", "woken by event", "stage 1: book.2", "event approval from ann"):
+        assert part in text
+    assert 'value: {"tracking": "VAN-1", "card_token": "[redacted]"}' in text
+    found = json.loads(printed(data, "show", COMMITTED, "--json"))
+    steps = [(one["step"], one["stage"], one["abandoned"]) for one in found["steps"]]
+    assert steps == [("book", 0, True), ("book.2", 1, False), ("charge", None, False)]
+    assert found["steps"][1]["result"] == {"tracking": "VAN-1"}
+    assert [one["woken_by"] for one in found["flow"]["stages"]] == ["", "", "event"]
+    assert found["flow"]["events"][0]["body"]["pin"] == "[redacted]"
+
+
+def test_a_wait_has_a_lane_between_its_steps(data: Path) -> None:
+    found = lanes(timeline(data, market.app, COMMITTED), BEGAN_MS + 9 * DAY_MS)
+    assert [lane.step for lane in found] == ["book", "book.2", "approval", "charge"]
+    (span,) = found[2].spans
+    assert (span.phase, span.to_ms, span.going) == (Phase.SLEEP, BEGAN_MS + DAY_MS + 2, False)
+    # Without ledger rows, a step that has answered still ends with its stage
+    assert [lane.spans[-1].to_ms - lane.spans[-1].from_ms for lane in found[:2]] == [4, 4]
+
+
+def test_a_woken_flow_has_a_new_deadline(data: Path) -> None:
+    assert timeline(data, market.app, PARKED).deadline_ms == BEGAN_MS + 2 * DAY_MS + 2
+
+
+def test_watch_follows_stages_events_and_wakes(data: Path) -> None:
+    events = [
+        json.loads(line)["what"]
+        for line in printed(data, "watch", COMMITTED, "--json").splitlines()
+    ]
+    assert events[3:6] == [
+        "stage 2: wait for approval",
+        "event approval from ann",
+        "woken by its event",
+    ]
+
+
+class Locked:
+    """The ledger of a serializable service that has one lock row."""
+
+    def rows(self, transaction: str) -> list[LedgerRow]:
+        return []
+
+    def locks(self, transaction: str) -> list[LockedStep]:
+        row = LedgerRow(transaction, "charge", "charge", "PREPARED", {}, {}, "", "", 1, BEGAN_MS, 0)
+        keys = {KEY: "exclusive", None: "insert"} | dict.fromkeys(map(str, range(30)), "shared")
+        return [LockedStep(row, 1, 0, keys, [KEY])]
+
+
+def wallet(*waits: dict[str, Any], waiters: int = 0) -> dict[str, Any]:
+    metrics = MetricsSnapshot(0)
+    metrics.value("lock_waiters", waiters or len(waits), service="wallet")
+    figures = metrics.plain() | {"at_ms": BEGAN_MS + 2_000}
+    return status_of("service-wallet", lock_waits=list(waits), figures=figures)
+
+
+def test_show_names_held_keys_and_both_directions_of_waiting(data: Path) -> None:
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
+        found = join_timeline(market.app, log, {"wallet": Locked()}, AWAKE)
+    other = transaction_id(20)
+    waits = [
+        lock_wait(AWAKE, "a", PARKED, 1),
+        lock_wait(other, KEY, AWAKE, 2),
+        lock_wait(TIMER, "b", PARKED, 3),
+    ]
+    found = with_lock_waits(found, [wallet(*waits)])
+    text = drawn(render(found))
+    assert re.search(f'blocked: {AWAKE} step charge .* key "a" at wallet, held by {PARKED}', text)
+    assert re.search(f"blocking: {other} .* {re.escape(SHOWN_KEY)}", text)
+    assert TIMER not in text
+    assert f"{SHOWN_KEY} (exclusive), the set of all keys (insert)" in text
+    assert "and 12 more" in " ".join(text.split())
+    assert "canary" not in json.dumps(found.to_json())
+
+
+def test_a_service_knows_the_holder_better_than_a_shard() -> None:
+    waits = [
+        lock_wait(one, "a", PARKED, at) | {"service": "wallet"}
+        for at, one in enumerate((TIMER, AWAKE))
+    ]
+    shard = status_of("shard-0", "orchestrator", lock_waits=waits)
+    found = lock_waiters([wallet(lock_wait(AWAKE, "a", TIMER, 1)), shard])
+    assert [(one.service, one.transaction, one.holder) for one in found] == [
+        ("wallet", TIMER, PARKED),
+        ("wallet", AWAKE, TIMER),
+    ]
+
+
+def test_status_counts_sleepers_by_version_and_lists_the_longest_lock_waits(data: Path) -> None:
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
+        backlog = log.backlog(BEGAN_MS)
+    waits = [lock_wait(transaction_id(20 + one), KEY, AWAKE, BEGAN_MS + one) for one in range(9)]
+    observed = Observed(actors=[wallet(*waits, waiters=40)], backlog=backlog, now_ms=BEGAN_MS + 50)
+    lines = list(backlog_lines(observed))
+    assert lines[:4] == [
+        "2 open transactions",
+        "4 sleeping flows of checkout version 1",
+        "40 steps waiting for a lock; the 5 longest waits:",
+        (
+            f"  {transaction_id(20)} step charge has waited 50 ms for {SHOWN_KEY} at wallet, "
+            f"held by {AWAKE}"
+        ),
+    ]
+    assert len(lines) == 8
+
+
+def test_sleepers_and_short_lock_waits_warn_nobody(data: Path) -> None:
+    now_ms = BEGAN_MS + 80 * DAY_MS
+    with closing(LogReader(DataDirectory(data).read_log())) as log:
+        backlog = log.backlog(now_ms)
+    actors = [wallet(lock_wait(AWAKE, "a", PARKED, now_ms - 9_000))]
+    overdue, parked = advise(Observed(actors=actors, backlog=backlog, now_ms=now_ms))
+    assert overdue.what.startswith("1 transaction still undecided")
+    assert (parked.what, "restore it" in parked.do) == ("1 parked: E_REPLAY", True)
+
+
+def test_top_shows_who_waits_for_which_key() -> None:
+    found = frame([], [wallet(lock_wait(AWAKE, KEY, PARKED, BEGAN_MS))])
+    assert (found["totals"]["lock_waiters"], found["lock_waits"][0]["holder"]) == (1, PARKED)
+    text = drawn(view(found, "", [], 220))
+    assert "waiting for locks 1" in text
+    assert re.search(
+        f"{AWAKE[:14]} +charge +wallet +{re.escape(SHOWN_KEY)} +{PARKED[:14]} +2.00 s", text
+    )
+
+
+@pytest.mark.parametrize(
+    ("query", "chosen"),
+    [
+        (TransactionQuery(until_ms=BEGAN_MS + DAY_MS), {PARKED, AWAKE}),
+        (TransactionQuery(sleeping=True), {SLEEPING, TIMER, WITH_ITEM}),
+        (TransactionQuery(key="order-0"), {SLEEPING}),
+    ],
+)
+def test_a_filter_cancels_sleepers_only_on_request(
+    data: Path, query: TransactionQuery, chosen: set[str]
+) -> None:
+    found = Operator(Client(data)).cancel(query, who="ann", dry_run=True)
+    assert {one.transaction for one in found} == chosen
+
+
+def test_a_sleeper_can_be_cancelled_but_not_retried_or_resolved(data: Path) -> None:
+    client = Client(data, outcome(OutcomeKind.ABORTED))
+    operator = Operator(client)
+    for dry_run in (False, True):
+        (retried,) = operator.retry([SLEEPING], who="ann", dry_run=dry_run)
+        assert (retried.done, "raytx signal" in retried.message) == ("refused", True)
+    resolved = operator.resolve(SLEEPING, "book", who="ann", reason="by hand")
+    assert (resolved.done, resolved.code, client.acts) == ("refused", "E_NOT_RESOLVABLE", [])
+    assert operator.cancel([SLEEPING], who="ann")[0].done == "done"
