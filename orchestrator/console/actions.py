@@ -61,6 +61,8 @@ class Action(NamedTuple):
     def applies_to(self, one: Brief | None) -> bool:
         if one is None or one.state not in ACTION_STATES[self.name]:
             return False
+        if one.sleeping:
+            return self.name == "cancel"
         return self.name != "resolve" or self.step in one.parked
 
 

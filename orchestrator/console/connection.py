@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.admin.operator import Operator
+from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.console.charts import RecentMetrics, Sample
+from raytx.orchestrator.core.tx import Event
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.storage.place import Place
@@ -44,7 +45,7 @@ class ConnectionStatus(NamedTuple):
 
 
 class Connection:
-    """Follows a deployment across stops and reloads; thread-safe, and only `request` blocks."""
+    """Follows a deployment across stops and reloads; thread-safe, and only actions block."""
 
     def __init__(self, place: Place) -> None:
         self.status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), "")
@@ -77,16 +78,26 @@ class Connection:
             DefiniteError: the action was refused, or the console is not attached (E_UNREACHABLE).
             IndefiniteError: the action may have been carried out.
         """
+        named = dict(arguments)
+        selection = [named.pop("transactions")] if "transactions" in named else []
+        with self._client() as client:
+            value = getattr(Operator(client), action)(*selection, **named)
+        return msgspec.to_builtins(value, enc_hook=str)
+
+    def signal(self, transaction: str, event: Event[Any], body: Any, item: str, who: str) -> None:
+        """Send an event and wait until it is durable; raises the same errors as `request`."""
+        with self._client() as client:
+            client.signal(event, body, transaction=transaction, item=item, sender=who).answer(
+                TIMEOUT_S
+            )
+
+    def _client(self) -> Client:
+        """Each action has its own client, so that nothing is resent after the page has answered."""
         deployment = self._deployment
         if deployment is None:
             reason = self.status.reason or "not attached to the deployment"
             raise DefiniteError(ErrorCode.UNREACHABLE, f"nothing was done: {reason}")
-        named = dict(arguments)
-        selection = [named.pop("transactions")] if "transactions" in named else []
-        # Each action has its own client, so that no request is resent after the page has answered
-        with Client(deployment) as client:
-            value = getattr(Operator(client), action)(*selection, **named)
-        return msgspec.to_builtins(value, enc_hook=str)
+        return Client(deployment)
 
     def _run(self) -> None:
         delay_s = 0.0

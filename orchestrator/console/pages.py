@@ -29,7 +29,8 @@ from raytx.orchestrator.admin.number_text import (
     zone_label,
     zone_of,
 )
-from raytx.orchestrator.admin.timeline import timeline, tracebacks_of
+from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_lock_waits
+from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.orchestrator.console.charts import picture, plots
 from raytx.orchestrator.console.connection import Connection, ConnectionState, ConnectionStatus
 from raytx.orchestrator.console.queries import LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
@@ -55,16 +56,18 @@ _PAGES = {
     "restarting": "/services",
     "breakers": "/services",
     "in_doubt": "/services",
+    "lock_waits": "/waiting",
     "refusals": "/shards",
     "full_disk": "/shards",
     "parked": "/parked",
-    "overdue": "/transactions?state=preparing",
-    "unfinished": "/transactions?state=open",
+    "overdue": "/transactions?state=preparing&sleeping=no",
+    "unfinished": "/transactions?state=open&sleeping=no",
     "paused": "/acts",
 }
 # Rules that also hold while the deployment is down; then it is normal that nothing makes progress
 _RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
 _NUMBERS = re.compile(r"\d+")
+WAITERS_MAX = 50
 
 
 class Site:
@@ -125,6 +128,7 @@ def overview(site: Site, request: Request) -> Response:
         alerts=alerts,
         headline=_headline(alerts),
         backlog=observed.backlog,
+        lock_waits=len(lock_waiters(statuses)),
         metrics=_overview_metrics(window) if sample else {},
         is_readable=not observed.unreadable,
         failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
@@ -174,12 +178,29 @@ def transactions(site: Site, request: Request) -> Response:
 
 def transaction(site: Site, request: Request) -> Response:
     found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
+    sample = site.connection.latest()
+    flow = site.queries.flow_of(found.saga, found.version) if found.flow else None
     return site.render(
         request,
         "transaction.html",
-        found=found,
+        found=with_lock_waits(found, sample.statuses if sample else []),
+        event_names=list(flow.by_event) if flow else [],
         tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
         picture=picture(found, site.now_ms()),
+    )
+
+
+def waiting(site: Site, request: Request) -> Response:
+    sample = site.connection.latest()
+    waiters = lock_waiters(sample.statuses if sample else [])
+    backlog = site.queries.backlog(site.now_ms())
+    return site.render(
+        request,
+        "waiting.html",
+        backlog=backlog,
+        sleepers=site.queries.find(TransactionQuery(sleeping=True, limit=WAITERS_MAX)),
+        lock_waits=waiters[:WAITERS_MAX],
+        lock_wait_count=len(waiters),
     )
 
 
@@ -193,6 +214,7 @@ def parked(site: Site, request: Request) -> Response:
 def services(site: Site, request: Request) -> Response:
     sample, deployed = site.connection.latest(), site.queries.deployed()
     window = site.connection.window()
+    has_locks = bool(window.services.totals("lock_waiters", "service"))
     return site.render(
         request,
         "services.html",
@@ -200,7 +222,9 @@ def services(site: Site, request: Request) -> Response:
         deployed=deployed,
         pauses=site.queries.pauses(),
         breakers=health.breakers_of(sample.statuses if sample else []),
-        rows={name: _service_metrics(window, name) for name in deployed.services},
+        rows={
+            name: _service_metrics(window, name, has_locks=has_locks) for name in deployed.services
+        },
     )
 
 
@@ -243,6 +267,7 @@ ROUTES: dict[str, Callable[[Site, Request], Response]] = {
     "/search": search,
     "/transactions": transactions,
     "/transactions/{transaction}": transaction,
+    "/waiting": waiting,
     "/parked": parked,
     "/services": services,
     "/shards": shards,
@@ -286,7 +311,7 @@ def saga_metrics(
     return rows
 
 
-def _service_metrics(window: MetricsWindow, name: str) -> dict[str, str]:
+def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> dict[str, str]:
     shards, own = window.shards, window.of(f"service-{name}")
     prepare = {"service": name, "phase": "prepare"}
     return {
@@ -296,6 +321,7 @@ def _service_metrics(window: MetricsWindow, name: str) -> dict[str, str]:
         "Retries/s": number(shards.rate("retries", service=name)),
         "Held": number(own.total("held")),
         "Undecided": number(own.total("in_doubt")),
+        **({"Lock waiters": number(own.total("lock_waiters"))} if has_locks else {}),
     }
 
 
@@ -392,6 +418,12 @@ def _began_ms(rule: str, what: str, observed: Observed) -> int:
     if rule == "breakers":
         report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
         return int(report.get("since_ms") or 0)
+    if rule == "lock_waits":
+        return next(
+            one.since_ms
+            for one in lock_waiters(observed.actors)
+            if one.describe(observed.now_ms) in what
+        )
     if rule == "unfinished":
         return observed.now_ms - observed.backlog.oldest_unfinished_ms
     return 0
@@ -425,6 +457,10 @@ def _templates() -> Environment:
         code_marked=code_marked,
         number=number,
         remedy=remedy_of,
+        awaited=awaited,
+        lock=describe_lock,
+        quoted=quoted,
+        plural=plural,
     )
     return templates
 

@@ -15,15 +15,21 @@ import msgspec
 
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import is_id
-from raytx.orchestrator.core.records import Pause
+from raytx.orchestrator.core.records import Pause, StoredTransaction
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
-from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.queries import (
+    STATES,
+    Backlog,
+    TransactionQuery,
+    TransactionSummary,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.typed_times import parse_moment
 from raytx.orchestrator.values.redaction import redact
@@ -42,6 +48,7 @@ BULK_ACTIONS = {"retry": "open", "cancel": "preparing"}
 
 
 _TEXTS = ("state", "saga", "code", "service", "key", "since", "until", "zone")
+_CHOICES = {"yes": True, "no": False}
 _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
@@ -54,6 +61,7 @@ class Brief(NamedTuple):
     business_key: str
     began_ms: int
     parked: list[str]
+    sleeping: bool = False
 
 
 class Deployed(NamedTuple):
@@ -120,6 +128,11 @@ class Queries:
             filters = filters._replace(state=BULK_ACTIONS[action])
         elif filters.state in STATES and filters.state not in ACTION_STATES[action]:
             return []
+        # Sleepers have nothing to retry, and only a filter that asks for them cancels them
+        if action == "retry" and filters.sleeping == "yes":
+            return []
+        if action == "retry" or not (filters.sleeping or filters.key):
+            filters = filters._replace(sleeping="no")
         query = self.with_known_names(filters._replace(after="").query(limit))
         return [one.transaction for one in self.find(query)]
 
@@ -135,6 +148,18 @@ class Queries:
     def search(self, text: str) -> list[str]:
         with self._log() as log:
             return log.named(text)
+
+    def stored(self, transaction: str) -> StoredTransaction:
+        """Return a transaction without redacting it, or raise E_UNKNOWN."""
+        with self._log() as log:
+            found = log.stored(transaction) if is_id(transaction) else None
+        if found is None:
+            raise DefiniteError(ErrorCode.UNKNOWN, "there is no such transaction")
+        return found
+
+    def flow_of(self, saga: str, version: int) -> Flow | None:
+        found = (one for one in self.app.sagas if (one.name, one.version) == (saga, version))
+        return next((one for one in found if isinstance(one, Flow)), None)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
         with self._log() as log:
@@ -167,6 +192,7 @@ class Queries:
                 str(redact(one.begun.business_key)),
                 one.begun.began_ms,
                 [parked.step for parked in one.parked],
+                one.flow is not None and one.flow.wait is not None,
             )
             for one in found
         }
@@ -174,6 +200,10 @@ class Queries:
     def log_facts(self) -> LogFacts:
         with self._log() as log:
             return LogFacts(log.last_record, log.open_count(), log.watermark_ms, log.epochs())
+
+    def backlog(self, now_ms: int) -> Backlog:
+        with self._log() as log:
+            return log.backlog(now_ms)
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
         record = self.place.record()
@@ -215,6 +245,8 @@ class Filters(NamedTuple):
     # The last transaction of the page before
     after: str = ""
     limit: int = LIMIT_DEFAULT
+    # "yes" or "no"
+    sleeping: str = ""
 
     def query(self, limit: int) -> TransactionQuery:
         return TransactionQuery(
@@ -223,7 +255,8 @@ class Filters(NamedTuple):
             code=self.code or None,
             service=self.service or None,
             key=self.key or None,
-            parked={"yes": True, "no": False}.get(self.parked),
+            parked=_CHOICES.get(self.parked),
+            sleeping=_CHOICES.get(self.sleeping),
             after=self.after or None,
             since_ms=_unix_ms("from", self.since, self.zone),
             until_ms=_unix_ms("to", self.until, self.zone, end_of_day=True),
@@ -247,18 +280,20 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     for name, text in texts.items():
         if len(text) > TEXT_LENGTH_MAX:
             raise _invalid(f"{name}: at most {TEXT_LENGTH_MAX} characters")
-    after, parked = values.get("after", ""), values.get("parked", "")
+    after = values.get("after", "")
+    flags = {name: values.get(name, "") for name in ("parked", "sleeping")}
     limit = values.get("limit", "") or str(LIMIT_DEFAULT)
     if after and not is_id(after):
         raise _invalid("after: enter the id of a transaction, 32 hexadecimal digits")
-    if parked not in ("", "yes", "no"):
-        raise _invalid("parked: enter yes or no")
+    for name, text in flags.items():
+        if text and text not in _CHOICES:
+            raise _invalid(f"{name}: enter yes or no")
     if not (
         limit.isdecimal() and len(limit) <= len(str(LIMIT_MAX)) and 1 <= int(limit) <= LIMIT_MAX
     ):
         raise _invalid(f"limit: enter a number from 1 to {LIMIT_MAX}")
     texts["state"] = texts["state"].lower()
-    return Filters(**texts, parked=parked, after=after, limit=int(limit))
+    return Filters(**texts, **flags, after=after, limit=int(limit))
 
 
 def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> int | None:

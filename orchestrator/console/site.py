@@ -15,6 +15,7 @@ from starlette.types import ASGIApp
 
 from raytx.orchestrator.console.actions import ActionPages
 from raytx.orchestrator.console.connection import Connection
+from raytx.orchestrator.console.event_form import event_page
 from raytx.orchestrator.console.pages import ROUTES, Site, remedy_of
 from raytx.orchestrator.console.queries import Queries
 from raytx.orchestrator.console.security import WRONG_HOST, Access, Guard, RequestRefused
@@ -23,6 +24,7 @@ from raytx.orchestrator.values.redaction import redact
 
 _STATUS_OF = {
     ErrorCode.UNKNOWN: 404,
+    ErrorCode.UNKNOWN_EVENT: 404,
     ErrorCode.UNREACHABLE: 503,
     ErrorCode.STORE_REFUSED: 503,
     ErrorCode.PENDING: 504,
@@ -34,6 +36,11 @@ def build_site(queries: Queries, connection: Connection, access: Access) -> ASGI
     actions = ActionPages(site)
     routes = [
         *(Route(path, partial(page, site)) for path, page in ROUTES.items()),
+        Route(
+            "/transactions/{transaction}/events/{event}",
+            partial(event_page, site),
+            methods=["GET", "POST"],
+        ),
         Route("/acts", actions.act, methods=["POST"]),
         Route("/acts/new", actions.ask),
         Route("/acts/results/{number}", actions.result),

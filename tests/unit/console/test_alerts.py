@@ -62,7 +62,7 @@ def test_alerts_have_a_page_and_the_time_they_began():
     assert (alerts["breakers"].since_ms, alerts["breakers"].link) == (NOW_MS - 42_000, "/services")
     assert (alerts["unfinished"].since_ms, alerts["unfinished"].link) == (
         NOW_MS - 90_000,
-        "/transactions?state=open",
+        "/transactions?state=open&sleeping=no",
     )
     assert alerts["parked"].link == "/parked"
 
