@@ -227,7 +227,7 @@ class ServiceActor(Actor):
         # The runner of a serializable service; wounds that are not sent yet; its latest waiters
         self._locking: SerializableRunner | None = None
         self._wounds: list[Inquiry] = []
-        self._wounding = False
+        self._wounding = self._repeating = False
         self._waits: list[dict[str, Any]] = []
         self._call_thread = process.make_call_thread(spec.name)
         self._async_calls: AsyncCalls
@@ -526,9 +526,14 @@ class ServiceActor(Actor):
 
     async def _wound_again(self, runner: SerializableRunner) -> None:
         """Repeat the wounds, and ask about all holders in the way: any shard may be gone."""
+        # While the writer waits for its database, one job is enough
+        if self._repeating:
+            return
+        self._repeating = True
         inquiries, self._waits = await self._writer.result(
             lambda: (runner.repeated_wounds(), runner.waits(WAITS_SHOWN_MAX))
         )
+        self._repeating = False
         await self._ask_holders(inquiries)
 
     async def _ask_holders(self, inquiries: list[Inquiry]) -> None:
@@ -695,7 +700,7 @@ class ServiceActor(Actor):
     async def _inquire(self, keys: list[Key]) -> None:
         held = await self._writer.result(partial(self._runner.still_open, keys))
         for key in set(keys).difference(held):
-            self._in_doubt.remove(key)
+            self._in_doubt.remove_unless_refreshed(key)
         if not held:
             return
         self._meter.inquiries += len(held)

@@ -75,6 +75,10 @@ class InDoubtTracker:
         if self._waiting.pop(key, None) is None:
             self._asked.pop(key, None)
 
+    def remove_unless_refreshed(self, key: Key) -> None:
+        """Remove a due step that had no row; a later execution may have given it one since."""
+        self._asked.pop(key, None)
+
     def due(self, now_ms: int, keys_max: int) -> list[Key]:
         """Steps to ask about now, at most `keys_max`; each is due again after a growing delay."""
         due = [key for key, (_, due_ms) in self._asked.items() if due_ms <= now_ms][:keys_max]

@@ -150,7 +150,8 @@ class QueryServer:
                 return
 
     def _committed(self) -> State:
-        return QueryState(self._store.value_for_query, self._store.sorted_keys, self._store.scan)
+        store = self._store
+        return QueryState(store.value_for_query, store.sorted_keys, store.scan_for_query)
 
     def _finish_job(self, _: None) -> None:
         self._running = False

@@ -223,7 +223,10 @@ class Store:
             start = page[-1] + "\0"
 
     def scan(self, prefix: str, after: str | None, limit: int) -> Items:
-        """See `state.Scan`; the cache is not used."""
+        """See `state.Scan`; it fills the cache, since handlers often change what they find."""
+        return paged(self._cache_page)(prefix, after, limit)
+
+    def scan_for_query(self, prefix: str, after: str | None, limit: int) -> Items:
         return paged(self._read_page)(prefix, after, limit)
 
     def write(
@@ -325,6 +328,11 @@ class Store:
 
     def _read_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
         return [(row[0], self._checked(*row)) for row in self.tables.scan(prefix, after, limit)]
+
+    def _cache_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
+        page = self._read_page(prefix, after, limit)
+        self._values.update(dict(page))
+        return page
 
     def _read_value(self, key: str) -> bytes | None:
         rows = self.tables.values((key,))

@@ -162,7 +162,10 @@ class View:
         self._committing = {one.transaction: one for one in position.committing}
         before = undo.back_to(position)
         self._scratch = BatchState(
-            store.value_for_query, store.sorted_keys, store.tables.key_length_max, store.scan
+            store.value_for_query,
+            store.sorted_keys,
+            store.tables.key_length_max,
+            store.scan_for_query,
         )
         self._scratch.writes.update(before.values)
         self._holds = [] if locks is not None else self._open_holds(store, before)

@@ -192,6 +192,24 @@ async def test_an_inquiry_removes_an_orphan_that_nobody_waits_for(start, restart
     assert list(rig.service.local_reader(rig.journal).locks()) == []
 
 
+async def test_a_lock_row_that_returns_during_an_inquiry_stays_tracked(start, monkeypatch) -> None:
+    rig = await start(Vault(), in_doubt_after_ms=100)
+    result, returned = rig.actor._writer.result, asyncio.Event()
+
+    async def overtaken(work):
+        found = await result(work)
+        if found == {} and not returned.is_set():
+            await rig.send(prepare(1, "put a 1", execution=2))
+            returned.set()
+        return found
+
+    monkeypatch.setattr(rig.actor._writer, "result", overtaken)
+    await rig.send(prepare(1, "put a 1"))
+    await rig.send(rollback(1, "other", execution=1))
+    await returned.wait()
+    assert (txn(1), "s") in rig.actor._in_doubt
+
+
 async def test_a_service_of_another_kind_does_not_serve_open_steps(start) -> None:
     rig = await start(Vault())
     await rig.send(prepare(1, "put a 1"))

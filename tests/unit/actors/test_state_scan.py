@@ -68,7 +68,7 @@ def states(tmp_path_factory):
         "unordered": OperationState(BatchState(store.value, lambda: KEYS)),
         "bench": bench,
         "bench's query": bench.read_only(),
-        "query": QueryState(store.value_for_query, store.sorted_keys, store.scan),
+        "query": QueryState(store.value_for_query, store.sorted_keys, store.scan_for_query),
         "audit": reader.state(),
         "simulated audit": JournalReader(lambda state, *_, **__: state, journal).audit(),
         "own": OwnState(),
@@ -117,6 +117,17 @@ def test_a_handler_may_write_while_it_scans_or_iterates() -> None:
     assert dict(state) == {f"{key}+": DATA[key] for key in KEYS if key.startswith("a/")}
     state.clear()
     assert not state
+
+
+def test_a_handler_changes_what_it_has_scanned_without_reading_it_again(monkeypatch) -> None:
+    journal = Journal("stock")
+    filled(MemoryServiceTables(journal), DATA)
+    store = Store(MemoryServiceTables(journal))
+    monkeypatch.setattr(store.tables, "values", None)
+    state = OperationState(batch_on(store))
+    for key, _ in state.scan("a"):
+        del state[key]
+    assert list(state) == ["", "b"]
 
 
 def test_only_the_first_page_is_read(monkeypatch) -> None:
