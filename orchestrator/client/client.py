@@ -8,28 +8,33 @@ import os
 import time
 import uuid
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from datetime import timedelta
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, TypeVar, overload
 
 from pydantic import BaseModel
 
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
-from raytx.orchestrator.client.handle import Handle, QueryHandle
+from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
 from raytx.orchestrator.client.locate import named_app, named_directory
+from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.admission import check_deadline, check_key
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.messages import (
     ActKind,
     ActRequest,
     CancelRequest,
     LookupRequest,
+    SignalRequest,
     SubmitRequest,
 )
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.core.saga import INPUT_BYTES_MAX, Saga, encode_plain
+from raytx.orchestrator.core.saga import INPUT_BYTES_MAX, NAME, Saga, encode_plain, in_ms
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.core.trace_context import parse, problem_of
+from raytx.orchestrator.core.tx import Event, check_item
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.errors import (
@@ -39,7 +44,7 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RaytxError,
 )
-from raytx.orchestrator.limits import is_encodable
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
@@ -48,6 +53,12 @@ from raytx.orchestrator.transaction_log.names import unknown_name
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_DEFAULT = 30.0
 QUERY_S_MAX = 24 * 60 * 60
+SNAPSHOT_QUERIES_MAX = 10_000
+
+InputT = TypeVar("InputT", bound=BaseModel)
+BodyT = TypeVar("BodyT", bound=BaseModel)
+ValueT = TypeVar("ValueT")
+QuerySpec = tuple[str, str] | tuple[str, str, BaseModel | dict[str, Any] | None]
 
 
 class _Used(NamedTuple):
@@ -92,25 +103,50 @@ class Client:
     def __repr__(self) -> str:
         return f"Client(data={str(self.deployment.data_dir)!r}, waiting={self._connection.waiting})"
 
+    @overload
+    def submit(
+        self,
+        saga: Flow[InputT, ValueT],
+        data: InputT | dict[str, Any],
+        *,
+        key: str | None = None,
+        deadline_ms: int | timedelta | None = None,
+        traceparent: str | None = None,
+        wait_ms: int | timedelta = 0,
+    ) -> Handle[ValueT]: ...
+
+    @overload
     def submit(
         self,
         saga: str | Saga,
         data: BaseModel | dict[str, Any],
         *,
         key: str | None = None,
-        deadline_ms: int | None = None,
+        deadline_ms: int | timedelta | None = None,
         traceparent: str | None = None,
-        wait_ms: int = 0,
+        wait_ms: int | timedelta = 0,
+    ) -> Handle: ...
+
+    def submit(
+        self,
+        saga: str | Saga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str | None = None,
+        deadline_ms: int | timedelta | None = None,
+        traceparent: str | None = None,
+        wait_ms: int | timedelta = 0,
     ) -> Handle:
         """Start a transaction. The call returns at once; concurrent submits are sent in batches.
 
         Args:
-            saga: its name or definition.
+            saga: the `Saga` or `Flow`, or its name. With a `Flow`, `Outcome.value` is typed.
             data: the input, a model or plain data that fits it.
             key: idempotency key, 1 to 256 bytes. During the retention period the same key and input
                 is the same transaction. By default a new key is generated; read it from
                 `handle.key` to retry.
-            deadline_ms: time until the decision, 1 ms to 24 h; the saga's own by default.
+            deadline_ms: time until the decision, 1 ms to 24 h, as milliseconds or a
+                `timedelta`; the saga's own by default. A flow's applies until its first wait.
             traceparent: W3C Trace Context of the span above the transaction's. Where the deployment
                 traces, the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
@@ -134,9 +170,10 @@ class Client:
             used = self._look_up(name)
         key = uuid.uuid4().hex if key is None else _checked_key(key)
         if deadline_ms is not None:
+            deadline_ms = in_ms(deadline_ms)
             check_deadline(deadline_ms or -1)
         if type(wait_ms) is not int or wait_ms:
-            _check_wait(wait_ms)
+            wait_ms = _checked_wait(wait_ms)
         untraced = traceparent is None and self._current_traceparent is None
         trace = "" if untraced else self._place_in_trace(traceparent)
         # Before the input is encoded, since a refusal must cost next to nothing
@@ -149,6 +186,7 @@ class Client:
             lambda number: SubmitRequest(number, key, name, payload, deadline_ms or 0, trace),
             self.cancel_handle,
             wait_ms=wait_ms,
+            value_type=saga.value_type if isinstance(saga, Flow) else Any,
         )
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
@@ -177,6 +215,80 @@ class Client:
         key, transaction = _checked_identity(key, transaction)
         return self._connection.request(
             key, lambda number: CancelRequest(number, key, transaction), self.cancel_handle
+        )
+
+    @overload
+    def signal(
+        self,
+        event: Event[BodyT],
+        body: BodyT | dict[str, Any] | None = None,
+        *,
+        key: str | None = None,
+        transaction: str | None = None,
+        item: str = "",
+        wait_ms: int | timedelta = 0,
+        sender: str = "",
+    ) -> AnswerHandle[str]: ...
+
+    @overload
+    def signal(
+        self,
+        event: str,
+        body: BaseModel | dict[str, Any] | None = None,
+        *,
+        key: str | None = None,
+        transaction: str | None = None,
+        item: str = "",
+        wait_ms: int | timedelta = 0,
+        sender: str = "",
+    ) -> AnswerHandle[str]: ...
+
+    def signal(
+        self,
+        event: Event[Any] | str,
+        body: BaseModel | dict[str, Any] | None = None,
+        *,
+        key: str | None = None,
+        transaction: str | None = None,
+        item: str = "",
+        wait_ms: int | timedelta = 0,
+        sender: str = "",
+    ) -> AnswerHandle[str]:
+        """Send an event to a flow, by key or by id. It may be sent before the flow waits for it.
+
+        The first event of a name and item wins. Sending the same body again succeeds, so a retry
+        is safe. The flow may still abort or skip the wait: read its outcome to find out.
+
+        Args:
+            event: the `Event`, or its name.
+            body: a model or plain data that fits the event's model.
+            key: the transaction's idempotency key.
+            transaction: its id, instead of the key.
+            item: distinguishes several events of one name, as in `Tx.wait`.
+            wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
+                milliseconds or a `timedelta`.
+            sender: who sends it, for `raytx show`.
+
+        Returns:
+            A handle of the transaction's id, settled once the event is durable: await it, or call
+                its `answer()`. It raises DefiniteError with E_UNKNOWN (no such transaction yet),
+                E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field), E_EVENT_CONFLICT (another body
+                came first), E_TOO_LATE (the wait has timed out, or the transaction is decided),
+                E_TOO_LARGE or E_DISK_FULL; IndefiniteError with E_UNREACHABLE.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_EVENT, E_TOO_LARGE; nothing was
+                sent.
+        """
+        key, transaction = _checked_identity(key, transaction)
+        if problem := check_item(item):
+            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+        if not isinstance(sender, str) or not is_encodable(sender):
+            raise DefiniteError(ErrorCode.INVALID_INPUT, "sender: must be text")
+        name, payload = _encoded_event(event, body)
+        return self._connection.follower.signal(
+            lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
+            _checked_wait(wait_ms),
         )
 
     def query(
@@ -208,20 +320,43 @@ class Client:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
-        services = self.deployment.record.services
-        if service not in services:
-            raise unknown_name("service", str(service), services)
-        if not isinstance(name, str) or not is_encodable(name):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"name: {name!r} is not the name of a query"
-            )
-        if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
+        query = self._checked_query(service, name, request)
+        _check_timeout(timeout_s)
+        return self._connection.queries.ask(*query, timeout_s)
+
+    def snapshot(
+        self, queries: Mapping[str, QuerySpec], *, timeout_s: float = QUERY_S_DEFAULT
+    ) -> AnswerHandle[Snapshot]:
+        """Run queries at several services, all at one position of the transaction log.
+
+        The answers show each transaction completely or not at all, and include every one whose
+        outcome was reported before this call. The holds of undecided transactions are left out.
+        After-commit steps may be missing.
+
+        Args:
+            queries: by names of your choice, `(service, query)` or `(service, query, request)`.
+            timeout_s: how long to try, up to 24 h.
+
+        Returns:
+            A handle of the answers by those names: await it, or call its `answer()`. A query that
+                refuses has its `Refused` as its answer. The handle raises like that of `query`. It
+                also raises E_INVALID_INPUT for a service that cannot take part (a `SqlService`, an
+                `HttpService`, or one whose prepares make external calls), and E_OVERLOADED for one
+                with too many open holds.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
+        """
+        if not isinstance(queries, Mapping) or not 1 <= len(queries) <= SNAPSHOT_QUERIES_MAX:
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT,
-                f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
+                f"queries: must be a dict of 1 to {SNAPSHOT_QUERIES_MAX} queries, such as "
+                '{"total": ("bank", "total", {})}',
             )
-        payload = _encoded_request(f"{service}.{name}", request)
-        return self._connection.queries.ask(service, name, payload, timeout_s)
+        checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
+        _check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
+        _check_timeout(timeout_s)
+        return self._connection.snapshot(checked, timeout_s)
 
     def act(
         self, kind: ActKind, transaction: str, *, who: str, reason: str, step: str = ""
@@ -260,16 +395,46 @@ class Client:
 
         The request may have been executed, but it is not executed later.
         """
+        handle._demand = None  # noqa: SLF001 - a sleeper's handle stops polling
         self._connection.abandon(handle.number)
 
     def cancel_handle(self, handle: Handle) -> Handle:
         """Cancel the transaction of a handle."""
-        if handle.key:
-            return self.cancel(key=handle.key)
-        return self.cancel(transaction=handle.transaction)
+        key, transaction = _checked_identity(
+            handle.key or None, None if handle.key else handle.transaction
+        )
+        return self._connection.request(
+            key,
+            lambda number: CancelRequest(number, key, transaction),
+            self.cancel_handle,
+            value_type=handle._value_type,  # noqa: SLF001 - the commit may have come first
+        )
+
+    def _checked_query(self, service: str, name: str, request: Any = None) -> SnapshotQuery:
+        services = self.deployment.record.services
+        if service not in services:
+            raise unknown_name("service", str(service), services)
+        if not isinstance(name, str) or not is_encodable(name):
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT, f"name: {name!r} is not the name of a query"
+            )
+        return SnapshotQuery(service, name, _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX))
+
+    def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
+        if (
+            not isinstance(label, str)
+            or not isinstance(query, tuple | list)
+            or len(query) not in (2, 3)
+        ):
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT,
+                f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a name for "
+                "(service, query) or (service, query, request)",
+            )
+        return self._checked_query(*query)
 
     def _refused(self, key: str, refusal: RaytxError) -> Handle:
-        handle = Handle(key, 0, self.cancel_handle)
+        handle: Handle = Handle(key, 0, self.cancel_handle)
         handle.settle(None, refusal)
         return handle
 
@@ -385,27 +550,52 @@ def _current_traceparent_reader() -> Callable[[], str]:
     return current_traceparent
 
 
-def _check_wait(wait_ms: int) -> None:
+def _checked_wait(wait: int | timedelta) -> int:
+    wait_ms = in_ms(wait)
     if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
             f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}",
         )
+    return wait_ms
 
 
-def _encoded_request(query: str, request: Any) -> bytes:
+def _check_timeout(timeout_s: float) -> None:
+    if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT,
+            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
+        )
+
+
+def _encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
+    if isinstance(event, Event):
+        return event.name, event.encode({} if body is None else as_python(body))
+    if not isinstance(event, str) or not NAME.fullmatch(event):
+        raise DefiniteError(
+            ErrorCode.UNKNOWN_EVENT,
+            f"event: {clipped(repr(event), ECHO_CHARS_MAX)} is not an Event or the name of one",
+        )
+    return event, _encoded(f"event {event}", body, EVENT_BYTES_MAX)
+
+
+def _encoded(what: str, data: Any, bytes_max: int) -> bytes:
+    """Encode data that only its receiver validates."""
     try:
-        payload = encode_plain({} if request is None else as_python(request))
+        payload = encode_plain({} if data is None else as_python(data))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"{query}: {type(error).__name__}: {error}"
+            ErrorCode.INVALID_INPUT, f"{what}: {type(error).__name__}: {error}"
         ) from None
-    if len(payload) > INPUT_BYTES_MAX:
-        raise DefiniteError(
-            ErrorCode.TOO_LARGE,
-            f"{query}: the request has {len(payload)} bytes; the limit is {INPUT_BYTES_MAX}",
-        )
+    _check_size(what, len(payload), bytes_max)
     return payload
+
+
+def _check_size(what: str, size: int, bytes_max: int) -> None:
+    if size > bytes_max:
+        raise DefiniteError(
+            ErrorCode.TOO_LARGE, f"{what}: the request has {size} bytes; the limit is {bytes_max}"
+        )
 
 
 def _checked_key(key: str) -> str:

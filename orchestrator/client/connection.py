@@ -1,6 +1,6 @@
 """The client's event loop, which sends requests to the shards and settles their handles."""
 
-# ruff: noqa: SLF001 - `_ShardChannel` is a part of the connection
+# ruff: noqa: SLF001 - `_ShardChannel` and the handles are parts of the connection
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
 
 import msgspec
 import uvloop
 
-from raytx.orchestrator.client.handle import Handle, from_message
-from raytx.orchestrator.client.query_sender import QuerySender
+from raytx.orchestrator.client.follow import Follower, Question, Request
+from raytx.orchestrator.client.handle import AnswerHandle, Handle, Snapshot, error_of, from_message
+from raytx.orchestrator.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
 from raytx.orchestrator.core.ids import partition_of, partition_of_key
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
@@ -31,6 +33,7 @@ from raytx.orchestrator.core.messages import (
     OutcomeBatch,
     OutcomeMessage,
     OutcomeStatus,
+    SignalRequest,
     SubmitRequest,
 )
 from raytx.orchestrator.core.records import encode
@@ -46,7 +49,13 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.connection import SocketTransport
-from raytx.orchestrator.rpc.transport import ActorPort, MakePort, service_actor, shard_actor
+from raytx.orchestrator.rpc.transport import (
+    LOG_ACTOR,
+    ActorPort,
+    MakePort,
+    service_actor,
+    shard_actor,
+)
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -64,15 +73,17 @@ _STALE_ENDS_MAX = 1_000
 # A shard and a saga, since a shard may be full for one saga only
 Slot = tuple[int, str]
 
+__all__ = ["Connection", "InheritedConnection", "Request", "open_connection"]
+
 T = TypeVar("T")
-Request = SubmitRequest | CancelRequest | LookupRequest | ActRequest
 _OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 # The number of a request and of its answer
 _NUMBER = attrgetter("number")
 # Inherited connections are never freed: their event loops would close descriptors of the parent
 _KEPT: list[object] = []
 # Bound once, since they are compared for every outcome
-_RETRY, _REJECTED = OutcomeStatus.RETRY, OutcomeStatus.REJECTED
+_RETRY, _REJECTED, _WAITING = OutcomeStatus.RETRY, OutcomeStatus.REJECTED, OutcomeStatus.WAITING
+_OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStatus.ACTED)
 
 
 def open_connection(deployment: Deployment) -> Connection:
@@ -104,6 +115,7 @@ def open_connection(deployment: Deployment) -> Connection:
         deployment.settings.shards,
         lambda shard: make_port(shard_actor(shard), "exchange"),
         service_port=lambda service: make_port(service_actor(service), "query"),
+        position_port=make_port(LOG_ACTOR, "position"),
         release=release,
         waiting_max=_open_max(deployment.settings),
     )
@@ -117,6 +129,11 @@ def open_connection(deployment: Deployment) -> Connection:
 
 def _no_queries(service: str) -> ActorPort:
     raise NotImplementedError(f"this connection has no way to service {service}")
+
+
+def _may_sleep(request: Request | None) -> bool:
+    """Return whether WAITING answers a request; a cancel or an action must be sent again."""
+    return isinstance(request, SubmitRequest | LookupRequest)
 
 
 def _open_max(settings: Settings) -> int:
@@ -138,6 +155,7 @@ class Connection:
         port: Callable[[int], ActorPort],
         *,
         service_port: Callable[[str], ActorPort] | None = None,
+        position_port: ActorPort | None = None,
         waiting_max: int = WAITING_MAX,
         release: Callable[[], Coroutine[Any, Any, bool]] | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
@@ -158,7 +176,7 @@ class Connection:
         self._name = name or uuid.uuid4().hex
         self._numbers = itertools.count(1)
         self._handles: dict[int, Handle] = {}
-        self._sagas: dict[int, str] = {}
+        self._requests: dict[int, Request] = {}
         # Requests with a copy that has no answer: it may be executed after another one is refused
         self._in_doubt: set[Hashable] = set()
         # Requests that a shard has returned: it may have begun their transactions before
@@ -174,6 +192,12 @@ class Connection:
         self._thread = threading.Thread(target=self._run, name="raytx-client", daemon=True)
         self._clients = [self._make_client(shard) for shard in range(shards)]
         self.queries = QuerySender(self._loop, service_port or _no_queries)
+        self.follower = Follower(self._loop, self)
+        self._snapshots = (
+            None
+            if position_port is None
+            else SnapshotReader(position_port, service_port or _no_queries)
+        )
         self._closing: set[asyncio.Task[None]] = set()
         if loop is None:
             self._thread.start()
@@ -215,26 +239,47 @@ class Connection:
         cancel: Callable[[Handle], Handle],
         *,
         wait_ms: int = 0,
+        value_type: Any = Any,
     ) -> Handle:
         """Queue the request that `make(number)` returns; a submit may wait `wait_ms` for room."""
         number = next(self._numbers)
-        handle = Handle(key, number, cancel)
+        handle: Handle = Handle(key, number, cancel, self.follower, value_type)
         request = make(number)
         with self._lock:
             if self._closed or self._failure:
                 raise IndefiniteError(
                     ErrorCode.UNREACHABLE, self._failure or "this client is closed"
                 )
-            self._handles[number] = handle
-            if isinstance(request, SubmitRequest):
-                self._sagas[number] = request.saga
-                if wait_ms:
-                    self._admission_ends_s[number] = self._now_s() + wait_ms / 1000
+            self._handles[number], self._requests[number] = handle, request
+            if wait_ms and isinstance(request, SubmitRequest):
+                self._admission_ends_s[number] = self._now_s() + wait_ms / 1000
             self._queue.append(request)
             wake, self._woken = not self._woken, True
         if wake:
             self._loop.call_soon_threadsafe(self._flush)
         return handle
+
+    def snapshot(
+        self, queries: Mapping[str, SnapshotQuery], timeout_s: float
+    ) -> AnswerHandle[Snapshot]:
+        """Read a snapshot; the connection needs `service_port` and `position_port`."""
+        assert self._snapshots is not None
+        return self.follower.start(partial(self._snapshots.read, queries, timeout_s))
+
+    def send_question(self, make: Callable[[int], Question]) -> int:
+        request = make(next(self._numbers))
+        with self._lock:
+            self._queue.append(request)
+            wake, self._woken = not self._woken, True
+        if wake:
+            self._loop.call_soon(self._flush)
+        return request.number
+
+    def is_in_doubt(self, number: int) -> bool:
+        return number in self._in_doubt
+
+    def unanswered(self, number: int) -> Request | None:
+        return self._requests.get(number)
 
     def abandon(self, number: int) -> None:
         """Stop sending a request, and do not wait for its answer."""
@@ -243,7 +288,7 @@ class Connection:
             self._queue = [request for request in self._queue if request.number != number]
             closed = self._closed
         if not closed:
-            self._loop.call_soon_threadsafe(self._forget, number)
+            self._loop.call_soon_threadsafe(self.forget, number)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
@@ -255,6 +300,7 @@ class Connection:
                 return False
             self._closed = True
         self.queries.fail("this client is closed")
+        self.follower.fail("the client was closed before the answer arrived")
         released = self.run(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -272,6 +318,7 @@ class Connection:
         for handle in list(self._handles.values()):
             handle.leave_to_parent(error)
         self.queries.leave_to_parent(error)
+        self.follower.leave_to_parent(error)
 
     def move(self, shards: int, waiting_max: int) -> None:
         """On the event loop: change the number of shards, and reroute unanswered requests."""
@@ -294,6 +341,7 @@ class Connection:
         self._failure = text
         self._fail_handles(text)
         self.queries.fail(text)
+        self.follower.fail(text)
 
     def _fail_handles(self, text: str) -> None:
         with self._lock:
@@ -387,28 +435,43 @@ class Connection:
 
     def _deliver(self, shard: int, outcomes: list[OutcomeMessage]) -> None:
         again: list[int] = []
+        follower = self.follower
         for message in outcomes:
-            if message.status is _RETRY:
-                if not self._refuse_unavailable(shard, message):
+            if message.number in follower.questions:
+                follower.receive(message)
+            elif message.status not in _OUTCOME_STATUSES:
+                if self._needs_retry(shard, message):
                     again.append(message.number)
-            elif message.status is _REJECTED:
-                self._rejected(shard, message)
             elif (handle := self._drop(message.number)) is not None:
-                handle.settle(*from_message(message, handle.key))
+                handle.settle(*from_message(message, handle.key, handle._value_type))
+                if follower.polls:
+                    follower.hurry(message.transaction)
         if self._admission:
             self._admit()
         if again:
             self._loop.call_later(RETRY_S, self._ask_again, again)
 
+    def _needs_retry(self, shard: int, message: OutcomeMessage) -> bool:
+        """Handle an answer without an outcome; return whether to send the request again."""
+        if message.status is _RETRY:
+            return not self._refuse_unavailable(shard, message)
+        if message.status is _REJECTED:
+            self._rejected(shard, message)
+        elif not _may_sleep(self._requests.get(message.number)):
+            return True
+        elif (handle := self._drop(message.number)) is not None:
+            self.follower.on_asleep(handle, message)
+        return False
+
     def _rejected(self, shard: int, message: OutcomeMessage) -> None:
         if message.retry_after_ms:
-            self._note_refusal(shard, self._sagas.get(message.number, ""), message)
+            self._note_refusal(
+                shard, getattr(self._requests.get(message.number), "saga", ""), message
+            )
             may_wait = message.code == ErrorCode.OVERLOADED and message.number in self._admission
             if may_wait and self._admission.put_back(message.number, self._now_s()):
                 return
-        _, error = from_message(message, "")
-        assert error is not None
-        self._refuse(message.number, error)
+        self._refuse(message.number, error_of(message))
 
     def _refuse(self, number: int, error: RaytxError) -> None:
         """Fail a request; the error is definite only if no other copy of it can succeed.
@@ -428,7 +491,9 @@ class Connection:
 
     def _drop(self, number: int) -> Handle | None:
         """Forget a request; returns its handle, unless it was abandoned or has failed."""
-        self._sagas.pop(number, None)
+        self._requests.pop(number, None)
+        if self.follower.watchers:
+            self.follower.notify(number)
         self._in_doubt.discard(number)
         self._returned.discard(number)
         self._admission.forget(number)
@@ -456,7 +521,7 @@ class Connection:
         elif message.code == ErrorCode.UNAVAILABLE:
             self._down_until_s[shard, saga] = (until_s, message.message)
 
-    def _forget(self, number: int) -> None:
+    def forget(self, number: int) -> None:
         self._drop(number)
         for caller in self._clients:
             caller.forget(number)
@@ -550,7 +615,7 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
         submits = [r for r in operations if isinstance(r, SubmitRequest)]
         # The usual case
         if len(submits) == len(operations):
-            return encode(ClientBatch(SCHEMA_VERSION, name, submits))
+            return encode(ClientBatch(SCHEMA_VERSION, name, submits, knows_waiting=True))
         return encode(
             ClientBatch(
                 SCHEMA_VERSION,
@@ -559,6 +624,8 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
                 [r for r in operations if isinstance(r, CancelRequest)],
                 [r for r in operations if isinstance(r, LookupRequest)],
                 [r for r in operations if isinstance(r, ActRequest)],
+                [r for r in operations if isinstance(r, SignalRequest)],
+                knows_waiting=True,
             )
         )
 
@@ -574,11 +641,15 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
     def deliver(self, results: list[OutcomeMessage]) -> None:
         self._connection._deliver(self._shard, results)
 
-    def settles(self, result: OutcomeMessage, _operation: Request) -> bool:
-        return result.status is not _RETRY
+    def settles(self, result: OutcomeMessage, operation: Request) -> bool:
+        return result.status is not _RETRY and (
+            result.status is not _WAITING or _may_sleep(operation)
+        )
 
     def size(self, operation: Request) -> int:
-        return len(operation.input) if isinstance(operation, SubmitRequest) else 0
+        if isinstance(operation, SubmitRequest):
+            return len(operation.input)
+        return len(operation.body) if isinstance(operation, SignalRequest) else 0
 
     def repeated(self, keys: Iterable[Hashable]) -> None:
         self._connection._in_doubt.update(keys)

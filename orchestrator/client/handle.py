@@ -9,8 +9,12 @@ import os
 import threading
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Protocol, Self
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+from typing_extensions import TypeVar
 
 from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.core.saga import decode_plain
@@ -23,9 +27,13 @@ from raytx.orchestrator.errors import (
     RaytxError,
     RefusedForNowError,
 )
+from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.values.codec import describe, stored_reader
 from raytx.orchestrator.values.redaction import redact
 
 T = TypeVar("T")
+ValueT = TypeVar("ValueT", default=Any)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHOWN = ("status", "key", "transaction", "results", "results_missing")
 _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
 
@@ -40,7 +48,7 @@ class OutcomeKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class Outcome(Generic[ValueT]):
     """How a transaction ended; it is durable before it is returned.
 
     Attributes:
@@ -51,6 +59,9 @@ class Outcome:
         service, step, attempts: where it aborted, if a step was the reason.
         results_missing: whether the result of a committed step is unavailable, because the step is
             parked, its service was removed, or the retention period is over.
+        applied: whether every service has applied the decision, so that later queries, transactions
+            and SQL statements see it. It is false if that took longer than the setting
+            `apply_wait_ms`; the decision is final all the same. `Handle.applied` waits for it.
     """
 
     transaction: str
@@ -63,13 +74,19 @@ class Outcome:
     attempts: int = 0
     encoded: tuple[StepResult, ...] = field(default=(), repr=False)
     results_missing: bool = False
+    applied: bool = field(default=True, compare=False)
+    # What a flow returned, and the annotation to read it with
+    encoded_value: bytes = field(default=b"", repr=False)
+    value_type: Any = field(default=Any, repr=False, compare=False)
 
     def __repr__(self) -> str:
         """Show every field with a value, and the results; secrets are redacted."""
         names = [name for name in _SHOWN + _SHOWN_OF_ABORT if name != "results" or self.has_results]
         shown = {name: getattr(self, name) for name in names} | {"status": str(self.status)}
         fields = ", ".join(f"{name}={redact(value)!r}" for name, value in shown.items() if value)
-        return f"Outcome({fields})"
+        if self.encoded_value:
+            fields += f", value={redact(decode_plain(self.encoded_value))!r}"
+        return f"Outcome({fields}{'' if self.applied else ', applied=False'})"
 
     @property
     def committed(self) -> bool:
@@ -95,39 +112,113 @@ class Outcome:
             )
         return {item.step: decode_plain(item.result) for item in self.encoded}
 
+    @property
+    def value(self) -> ValueT:
+        """What the flow returned; None for a `Saga`.
+
+        If the `Flow` object was submitted, the value has the type of its return annotation. After
+        a submit by name or a lookup, it is plain data.
+
+        Raises:
+            MissingResultsError: the transaction was aborted, or another version of the flow
+                returned a value that does not fit the annotation.
+        """
+        if not self.committed:
+            raise MissingResultsError(
+                f"transaction {self.transaction} has no value, since it did not commit "
+                f"({self.code}): check `outcome.committed` first"
+            )
+        try:
+            value: ValueT = _read_value(self.value_type, decode_plain(self.encoded_value))
+        except ValidationError as error:
+            raise MissingResultsError(
+                f"transaction {self.transaction} has committed, but its value does not fit this "
+                f"version of the flow ({describe(error)}): `client.lookup` returns it as plain data"
+            ) from None
+        return value
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Waiting:
+    """What a sleeping flow waits for.
+
+    Attributes:
+        transaction: the id.
+        event: the event's name; empty if the flow waits for a timer.
+        item: as given to `Tx.wait`.
+        since: when the wait began, in UTC.
+        until: when it times out, or when the timer is due.
+    """
+
+    transaction: str
+    event: str
+    item: str
+    since: datetime
+    until: datetime
+    encoded: tuple[StepResult, ...] = ()
+
+    def __repr__(self) -> str:
+        return (
+            f"Waiting(transaction={self.transaction!r}, event={self.event!r}, item={self.item!r}, "
+            f"until={self.until.isoformat()!r}, results={redact(self.results)!r})"
+        )
+
+    @property
+    def results(self) -> dict[str, Any]:
+        """The result of each step so far by its name, as plain data. Nothing is committed."""
+        return {item.step: decode_plain(item.result) for item in self.encoded}
+
+
+class Snapshot(dict[str, Any]):
+    """The answers of `Client.snapshot` by the names of its queries: plain data, or a `Refused`.
+
+    Attributes:
+        position: the sequence number in the transaction log at which they were read.
+    """
+
+    position: int
+
 
 class Pending(Generic[T]):
     """A future value or error; thread-safe, and awaitable on any event loop."""
 
-    __slots__ = ("_callbacks", "_error", "_lock", "_value")
+    __slots__ = ("_asked", "_callbacks", "_demand", "_done", "_error", "_value")
 
     def __init__(self) -> None:
         self._value: T | None = None
         self._error: RaytxError | None = None
         self._callbacks: list[Callable[[Any], object]] | None = None
-        self._lock = _LOCK
+        self._done = self._asked = False
+        # Set if the value must be polled for; called when somebody begins to wait for it
+        self._demand: Callable[[Any], None] | None = None
 
     def done(self) -> bool:
         """Return whether there is a value or an error."""
-        return self._value is not None or self._error is not None
+        if self._demand is not None:
+            self._ask()
+        return self._done
 
     def add_done_callback(self, callback: Callable[[Self], object]) -> None:
         """Call `callback(handle)` when this handle is done, or now if it is.
 
         It runs on the client's own thread, so it must be short.
         """
-        with self._lock:
-            if not self.done():
+        with _LOCK:
+            if not (is_done := self._done):
                 if self._callbacks is None:
                     self._callbacks = []
                 self._callbacks.append(callback)
-                return
-        callback(self)
+        if is_done:
+            callback(self)
+        elif self._demand is not None:
+            self._ask()
 
     def settle(self, value: T | None, error: RaytxError | None) -> None:
-        """Internal: store the value or the error, and run the callbacks."""
-        with self._lock:
-            self._value, self._error = value, error
+        """Internal: store the value or the error unless there is one, and run the callbacks."""
+        with _LOCK:
+            if self._done:
+                return
+            self._value, self._error, self._done, self._demand = value, error, True, None
             callbacks, self._callbacks = self._callbacks, None
         for callback in callbacks or ():
             try:
@@ -138,58 +229,128 @@ class Pending(Generic[T]):
 
     def leave_to_parent(self, error: RaytxError) -> None:
         """Internal: after a fork, fail the child's copy, which only the parent could settle."""
-        if not self.done():
-            self._error, self._callbacks = error, None
+        if not self._done:
+            self._error, self._callbacks, self._done = error, None, True
 
-    def _wait(self, timeout_s: float | None) -> bool:
-        """Wait in a thread; returns False after the timeout."""
-        if self.done():
-            return True
-        event = threading.Event()
-        self.add_done_callback(lambda _: event.set())
-        return event.wait(timeout_s)
+    def _ask(self) -> None:
+        demand = self._demand
+        if demand is not None and not self._asked:
+            self._asked = True
+            demand(self)
+
+    def _take_interest(self) -> bool:
+        """Return whether anybody waits for the value, or has asked since the previous call."""
+        asked, self._asked = self._asked, False
+        return self._demand is not None and (asked or bool(self._callbacks))
+
+    def _remove_callback(self, callback: Callable[[Any], object]) -> None:
+        with _LOCK:
+            if self._callbacks:
+                self._callbacks.remove(callback)
+
+    def _result(self, timeout_s: float | None, what: str) -> T:
+        """Wait in a thread, and return the value or raise the error."""
+        if not self._done:
+            event = threading.Event()
+            self.add_done_callback(wake := lambda _: event.set())
+            try:
+                is_done = event.wait(timeout_s)
+            finally:
+                self._remove_callback(wake)
+            if not is_done:
+                raise IndefiniteError(ErrorCode.PENDING, what.format(timeout_s))
+        return self._get()
 
     def _arrive(self) -> Generator[Any, None, T]:
         """Wait on an event loop, and return the value or raise the error."""
-        if not self.done():
+        if not self._done:
             loop = asyncio.get_running_loop()
             future: asyncio.Future[None] = loop.create_future()
-            self.add_done_callback(lambda _: _wake_on(loop, future))
-            yield from future
+            self.add_done_callback(wake := lambda _: _wake_on(loop, future))
+            try:
+                yield from future
+            except asyncio.CancelledError:
+                self._remove_callback(wake)
+                raise
         return self._get()
 
     def _get(self) -> T:
-        if self._value is None:
-            assert self._error is not None
+        if self._error is not None:
             raise self._error
-        return self._value
+        return self._value  # type: ignore[return-value]
 
 
-class Handle(Pending[Outcome]):
+class AnswerHandle(Pending[T]):
+    """An answer that arrives later; thread-safe, awaitable on any event loop.
+
+    `await handle` and `answer()` return it, or raise the errors of the method that made the handle.
+    """
+
+    __slots__ = ()
+
+    def answer(self, timeout_s: float | None = None) -> T:
+        """Wait for the answer; on an event loop, use `await handle` instead.
+
+        Raises:
+            IndefiniteError: E_PENDING after `timeout_s` seconds, while the request continues.
+        """
+        return self._result(timeout_s, "no answer within {} s; the request continues")
+
+    def __await__(self) -> Generator[Any, None, T]:
+        return self._arrive()
+
+
+class Progress(Protocol):
+    """Follows the transaction of a handle for it."""
+
+    def accepted(self, handle: Handle[Any]) -> AnswerHandle[str]: ...
+
+    def waiting(self, handle: Handle[Any]) -> AnswerHandle[Waiting | None]: ...
+
+    def poll_until_applied(self, answer: AnswerHandle[Any], outcome: Outcome[Any]) -> None: ...
+
+
+class Handle(Pending[Outcome[ValueT]]):
     """One transaction that was submitted or looked up; thread-safe, awaitable on any event loop.
 
     `await handle` and `outcome()` return the `Outcome`, or raise the errors that `submit`
-    documents.
+    documents. While a flow sleeps, its handle polls every 0.25 to 5 s, but only while it is
+    awaited, asked `done()`, or has a callback.
     """
 
-    __slots__ = ("_cancel", "key", "number")
+    __slots__ = ("_cancel", "_id", "_progress", "_value_type", "_waiting", "key", "number")
 
-    def __init__(self, key: str, number: int, cancel: Callable[[Handle], Handle]) -> None:
+    def __init__(
+        self,
+        key: str,
+        number: int,
+        cancel: Callable[[Handle[Any]], Handle[Any]],
+        progress: Progress | None = None,
+        value_type: Any = Any,
+    ) -> None:
         super().__init__()
-        self.key = key
-        self.number = number
-        self._cancel = cancel
+        self.key, self.number = key, number
+        self._cancel, self._progress, self._value_type = cancel, progress, value_type
+        self._id: str | None = None
+        # The last wait that a shard has reported
+        self._waiting: Waiting | None = None
 
     def __repr__(self) -> str:
-        state = self._value.status if self._value else self._error or "pending"
+        pending = "waiting" if self._waiting else "pending"
+        state = self._value.status if self._value else self._error or pending
         return f"Handle(key={self.key!r}, {state})"
 
     @property
     def transaction(self) -> str | None:
-        """The transaction's id, once the outcome is known."""
-        return self._value.transaction if self._value else None
+        """The transaction's id, known after `accepted`, `waiting` or the outcome."""
+        return self._value.transaction if self._value else self._id
 
-    def outcome(self, timeout_s: float | None = None) -> Outcome:
+    @property
+    def last_wait(self) -> Waiting | None:
+        """The wait that was reported last, without asking again; None once the handle is done."""
+        return None if self._done else self._waiting
+
+    def outcome(self, timeout_s: float | None = None) -> Outcome[ValueT]:
         """Wait for the outcome; on an event loop, use `await handle` instead.
 
         Raises:
@@ -197,20 +358,69 @@ class Handle(Pending[Outcome]):
                 E_OVERLOADED, E_UNAVAILABLE, E_INVALID_INPUT...). A `RefusedForNowError` says when
                 to retry.
             IndefiniteError: E_PENDING after `timeout_s` seconds, while the transaction continues;
-                E_UNREACHABLE if the result is unknown, for example because the client was closed.
+                E_UNREACHABLE if the result is unknown, for example because the client was closed;
+                E_UNKNOWN if a flow slept and the log no longer has it.
         """
-        if not self._wait(timeout_s):
-            raise IndefiniteError(
-                ErrorCode.PENDING, f"no outcome within {timeout_s} s; the transaction continues"
-            )
-        return self._get()
+        return self._result(timeout_s, "no outcome within {} s; the transaction continues")
 
-    def __await__(self) -> Generator[Any, None, Outcome]:
+    def __await__(self) -> Generator[Any, None, Outcome[ValueT]]:
         return self._arrive()
 
-    def cancel(self) -> Handle:
+    def accepted(self) -> AnswerHandle[str]:
+        """Wait until the transaction is durable. From then on it ends even if this program exits.
+
+        Returns:
+            A handle of the transaction's id: await it, or call its `answer()`. If the submit is
+            refused, it raises the same error as `outcome`.
+        """
+        if self.transaction is not None:
+            return _answered(self.transaction)
+        if self._progress is None or self._done:
+            return self._then(lambda answer, outcome: answer.settle(outcome.transaction, None))
+        return self._progress.accepted(self)
+
+    def waiting(self) -> AnswerHandle[Waiting | None]:
+        """Wait until the flow sleeps or is decided.
+
+        Returns:
+            A handle of the current `Waiting`, which has the results so far, such as the address of
+            a payment page; of None once the transaction is decided. It raises like `outcome`.
+        """
+        if self._progress is None or self._done:
+            return self._then(lambda answer, _: answer.settle(None, None))
+        return self._progress.waiting(self)
+
+    def applied(self) -> AnswerHandle[Outcome[ValueT]]:
+        """Wait until every service has applied the decision, however long that takes.
+
+        Returns:
+            A handle of the outcome, whose `applied` is true. It raises like `outcome`.
+        """
+
+        def check(answer: AnswerHandle[Outcome[ValueT]], outcome: Outcome[ValueT]) -> None:
+            if outcome.applied or self._progress is None:
+                answer.settle(outcome, None)
+            else:
+                self._progress.poll_until_applied(answer, outcome)
+
+        return self._then(check)
+
+    def cancel(self) -> Handle[ValueT]:
         """Ask to abort the transaction; the returned handle has the decision that came first."""
         return self._cancel(self)
+
+    def _then(self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]) -> AnswerHandle[T]:
+        """Make an answer that fails with this handle, or is left to `proceed` after the outcome."""
+        answer: AnswerHandle[T] = AnswerHandle()
+
+        def finish(_: object) -> None:
+            if self._value is None:
+                answer.settle(None, self._error)
+            else:
+                proceed(answer, self._value)
+
+        self.add_done_callback(finish)
+        return answer
 
 
 class QueryHandle(Pending[bytes]):
@@ -224,8 +434,7 @@ class QueryHandle(Pending[bytes]):
 
     def answer(self) -> Any:
         """Wait for the answer; on an event loop, use `await handle` instead."""
-        self._wait(None)
-        return decode_plain(self._get())
+        return decode_plain(self._result(None, ""))
 
     def __await__(self) -> Generator[Any, None, Any]:
         return decode_plain((yield from self._arrive()))
@@ -236,6 +445,20 @@ _LOCK = threading.Lock()
 os.register_at_fork(
     before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
 )
+
+
+def _answered(value: T) -> AnswerHandle[T]:
+    answer: AnswerHandle[T] = AnswerHandle()
+    answer.settle(value, None)
+    return answer
+
+
+def _read_value(annotation: Any, plain: Any) -> Any:
+    if annotation is Any:
+        return plain
+    is_model = isinstance(annotation, type) and issubclass(annotation, BaseModel)
+    read = stored_reader(annotation) if is_model else TypeAdapter(annotation).validate_python
+    return fresh_context().run(read, plain)
 
 
 def _wake_on(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:
@@ -256,14 +479,12 @@ _KINDS = {
 }
 
 
-def from_message(message: OutcomeMessage, key: str) -> tuple[Outcome | None, RaytxError | None]:
+def from_message(
+    message: OutcomeMessage, key: str, value_type: Any = Any
+) -> tuple[Outcome | None, RaytxError | None]:
     if message.status is OutcomeStatus.REJECTED:
-        if message.code == ErrorCode.OVERLOADED:
-            return None, OverloadedError(message.message, message.retry_after_ms)
-        if message.retry_after_ms:
-            return None, RefusedForNowError(message.code, message.message, message.retry_after_ms)
-        return None, DefiniteError(message.code, message.message)
-    outcome = Outcome(
+        return None, error_of(message)
+    outcome: Outcome = Outcome(
         message.transaction,
         key,
         _KINDS[message.status],
@@ -274,5 +495,23 @@ def from_message(message: OutcomeMessage, key: str) -> tuple[Outcome | None, Ray
         message.attempts,
         tuple(message.results),
         message.incomplete,
+        message.applied or message.status is OutcomeStatus.ACTED,
+        message.value,
+        value_type,
     )
     return outcome, None
+
+
+def error_of(message: OutcomeMessage) -> DefiniteError:
+    if message.code == ErrorCode.OVERLOADED:
+        return OverloadedError(message.message, message.retry_after_ms)
+    if message.retry_after_ms:
+        return RefusedForNowError(message.code, message.message, message.retry_after_ms)
+    return DefiniteError(message.code, message.message)
+
+
+def waiting_of(message: OutcomeMessage) -> Waiting:
+    wait = message.wait
+    assert wait is not None
+    since, until = (_EPOCH + timedelta(milliseconds=ms) for ms in (wait.since_ms, wait.until_ms))
+    return Waiting(message.transaction, wait.event, wait.item, since, until, tuple(message.results))

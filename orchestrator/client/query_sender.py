@@ -1,4 +1,4 @@
-"""Sends the queries of a client to its deployment's services, many in one call."""
+"""Sends a client's queries to the services, singly or as a snapshot."""
 
 # ruff: noqa: SLF001 - `_QueryChannel` is a part of the sender
 
@@ -7,15 +7,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cache
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.client.handle import QueryHandle
+from raytx.actors.runtime.operation import Refused
+from raytx.orchestrator.client.follow import RETRY_S_MAX, RETRY_S_MIN, backoff
+from raytx.orchestrator.client.handle import QueryHandle, Snapshot
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
+    Position,
     QueryBatch,
     QueryReply,
     QueryReplyBatch,
@@ -23,21 +28,32 @@ from raytx.orchestrator.core.messages import (
 )
 from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.errors import (
+    CATALOGUE,
     DefiniteError,
     ErrorCode,
     IndefiniteError,
     OverloadedError,
     RaytxError,
 )
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import ActorPort
+from raytx.orchestrator.values.codec import decode_plain
 
 # Queries of one client without an answer
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
 
 _REPLIES = msgspec.msgpack.Decoder(QueryReplyBatch)
+_POSITIONS = msgspec.msgpack.Decoder(Position)
 _NUMBER = attrgetter("number")
+
+
+class SnapshotQuery(NamedTuple):
+    service: str
+    name: str
+    # Msgpack
+    request: bytes
 
 
 class _Waiting(NamedTuple):
@@ -148,6 +164,82 @@ class QuerySender:
         waiting.handle.settle(
             None, IndefiniteError(ErrorCode.UNREACHABLE, f"{text}{problem and f': {problem}'}")
         )
+
+
+class SnapshotReader:
+    """Runs queries at several services, all at one position of the log; on the event loop."""
+
+    def __init__(self, position_port: ActorPort, port: Callable[[str], ActorPort]) -> None:
+        self._position_port, self._port = position_port, cache(port)
+
+    async def read(self, queries: Mapping[str, SnapshotQuery], timeout_s: float) -> Snapshot:
+        """Take a new position until every service can answer at it."""
+        problem = "the transaction log or a service does not answer"
+        # A service starts its journal with its first snapshot, so a second attempt is routine
+        delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    try:
+                        return await self._attempt(queries)
+                    except IndefiniteError as error:
+                        problem = error.message
+                    await asyncio.sleep(next(delays))
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE, f"no snapshot within {timeout_s:g} s: {problem}"
+        )
+
+    async def _attempt(self, queries: Mapping[str, SnapshotQuery]) -> Snapshot:
+        position = _POSITIONS.decode(await self._position_port.call(b""))
+        by_service: dict[str, list[QueryRequest]] = {}
+        for number, (service, name, request) in enumerate(queries.values()):
+            by_service.setdefault(service, []).append(QueryRequest(number, name, request))
+        replies: dict[int, QueryReply] = {}
+        calls = [
+            asyncio.ensure_future(self._ask(service, requests, position, replies))
+            for service, requests in by_service.items()
+        ]
+        try:
+            await asyncio.gather(*calls)
+        finally:
+            for call in calls:
+                call.cancel()
+        snapshot = Snapshot(
+            (label, _in_snapshot(label, replies[number])) for number, label in enumerate(queries)
+        )
+        snapshot.position = position.sequence
+        return snapshot
+
+    async def _ask(
+        self,
+        service: str,
+        requests: list[QueryRequest],
+        position: Position,
+        replies: dict[int, QueryReply],
+    ) -> None:
+        """Add a service's replies; those that did not fit into its answer are asked for again."""
+        while requests:
+            payload = encode(QueryBatch(SCHEMA_VERSION, requests, position))
+            found = _REPLIES.decode(await self._port(service).call(payload)).replies
+            is_ready = any(reply.code != ErrorCode.NOT_READY for reply in found)
+            for reply in found:
+                if reply.code == ErrorCode.EXPIRED or not is_ready:
+                    raise IndefiniteError(ErrorCode.UNREACHABLE, reply.message)
+                if reply.code != ErrorCode.NOT_READY:
+                    replies[reply.number] = reply
+            requests = [request for request in requests if request.number not in replies]
+
+
+def _in_snapshot(label: str, reply: QueryReply) -> Any:
+    """Return a query's answer or refusal; an error fails the whole snapshot."""
+    if not reply.code:
+        return decode_plain(reply.answer)
+    if reply.code not in CATALOGUE:
+        return Refused(reply.code, reply.message)
+    message = f"query {clipped(label, ECHO_CHARS_MAX)!r}: {reply.message}"
+    if reply.code == ErrorCode.OVERLOADED:
+        raise OverloadedError(message, reply.retry_after_ms or RETRY_AFTER_MS)
+    raise DefiniteError(reply.code, message)
 
 
 class _QueryChannel(Channel[QueryRequest, QueryReply]):

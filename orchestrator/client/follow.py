@@ -1,0 +1,379 @@
+"""Requests that take several exchanges: following a transaction's progress, and sending events.
+
+A shard forgets the callers of a sleeping flow, so their handles poll. The client does not keep a
+handle that nobody waits for: it registers itself again when somebody does. Any number of idle
+handles therefore costs no traffic, and no memory in the connection.
+"""
+
+# ruff: noqa: SLF001 - this is the other half of the handles
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from raytx.orchestrator.client.handle import (
+    AnswerHandle,
+    Handle,
+    Outcome,
+    Pending,
+    Waiting,
+    error_of,
+    from_message,
+    waiting_of,
+)
+from raytx.orchestrator.core.ids import fingerprint_of
+from raytx.orchestrator.core.messages import (
+    ActRequest,
+    CancelRequest,
+    LookupRequest,
+    OutcomeMessage,
+    OutcomeStatus,
+    SignalRequest,
+    SubmitRequest,
+    Until,
+)
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
+
+POLL_S_MIN, POLL_S_MAX = 0.25, 5.0
+# A flow that is about to wake, or a submit that is about to be durable, takes milliseconds
+RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
+# Questions in flight, so that the polls of many handles leave room for submits. One that a shard
+# holds, because its transaction is running, stops counting after `HELD_S`
+QUESTIONS_MAX = 1_024
+HELD_S = 1.0
+
+T = TypeVar("T")
+Question = LookupRequest | SignalRequest
+Request = SubmitRequest | CancelRequest | ActRequest | Question
+# A second copy of an event that was refused like this may still be accepted
+_TEMPORARY = frozenset({ErrorCode.UNKNOWN, ErrorCode.UNKNOWN_SAGA, ErrorCode.DISK_FULL})
+
+
+class Shards(Protocol):
+    """What a follower needs of its connection, on the event loop."""
+
+    def send_question(self, make: Callable[[int], Question]) -> int:
+        """Send a request whose answer goes to `Follower.receive`; return its number."""
+
+    def forget(self, number: int) -> None:
+        """Stop sending a request."""
+
+    def is_in_doubt(self, number: int) -> bool:
+        """Return whether a request was sent twice, so that another copy may still be executed."""
+
+    def unanswered(self, number: int) -> Request | None:
+        """Return a handle's request, unless it was answered or abandoned."""
+
+
+class _Goal(NamedTuple):
+    """What a polled handle waits for, and how it reads the outcome."""
+
+    transaction: str
+    key: str
+    value_type: Any
+    needs_applied: bool
+
+
+class _Poll:
+    """The handles that wait for one transaction, which share its lookups."""
+
+    __slots__ = ("goals", "is_hurried", "pause")
+
+    def __init__(self) -> None:
+        self.goals: dict[Pending[Any], _Goal] = {}
+        self.is_hurried = False
+        self.pause: asyncio.Future[Any] | None = None
+
+
+class Follower:
+    """Runs a connection's longer requests as tasks on its event loop.
+
+    `start`, `signal`, `fail` and the methods of `Progress` may be called from any thread.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, shards: Shards) -> None:
+        self._loop, self._shards = loop, shards
+        self._lock = threading.Lock()
+        self._failure = ""
+        # The handles to fail when the connection closes
+        self._open: dict[Pending[Any], None] = {}
+        # The others are used on the event loop only
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.polls: dict[str, _Poll] = {}
+        self._room = asyncio.Semaphore(QUESTIONS_MAX)
+        # By number: the answers that tasks await, and the tasks that await a handle's own answer
+        self.questions: dict[int, asyncio.Future[Any]] = {}
+        self.watchers: dict[int, list[asyncio.Future[Any]]] = {}
+
+    def start(self, work: Callable[[], Awaitable[T]]) -> AnswerHandle[T]:
+        """Run a coroutine on the event loop; its result or `RaytxError` settles the handle."""
+        answer: AnswerHandle[T] = AnswerHandle()
+        self._register(answer, self._spawn, partial(self._settle, answer, work))
+        return answer
+
+    def accepted(self, handle: Handle) -> AnswerHandle[str]:
+        return self.start(partial(self._accepted, handle))
+
+    def waiting(self, handle: Handle) -> AnswerHandle[Waiting | None]:
+        return self.start(partial(self._waiting, handle))
+
+    def signal(self, make: Callable[[int], SignalRequest], wait_ms: int = 0) -> AnswerHandle[str]:
+        """Send an event; for `wait_ms`, retry while its transaction is unknown."""
+        return self.start(partial(self._signal, make, wait_ms))
+
+    def poll_until_applied(self, answer: AnswerHandle[Any], outcome: Outcome) -> None:
+        goal = _Goal(outcome.transaction, outcome.key, outcome.value_type, needs_applied=True)
+        self._poll_on_demand(answer, goal)
+
+    def on_asleep(self, handle: Handle, message: OutcomeMessage) -> None:
+        """A shard has answered a handle's request with WAITING, and has forgotten it."""
+        handle._id, handle._waiting = message.transaction, waiting_of(message)
+        goal = _Goal(message.transaction, handle.key, handle._value_type, needs_applied=False)
+        self._poll_on_demand(handle, goal)
+
+    def receive(self, message: OutcomeMessage) -> None:
+        """Take the answer to one of `questions`."""
+        _resolve(self.questions[message.number], message)
+
+    def notify(self, number: int) -> None:
+        """A handle's request was answered or abandoned."""
+        for future in self.watchers.get(number, ()):
+            _resolve(future)
+
+    def hurry(self, transaction: str) -> None:
+        """Poll now, since this client has learned that the transaction has moved on."""
+        if (poll := self.polls.get(transaction)) is not None:
+            poll.is_hurried = True
+            if poll.pause is not None:
+                _resolve(poll.pause)
+
+    def fail(self, text: str) -> None:
+        """Fail all pending and future requests."""
+        with self._lock:
+            self._failure = text
+            handles, self._open = self._open, {}
+        for handle in handles:
+            handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
+
+    def leave_to_parent(self, error: RaytxError) -> None:
+        # The parent's thread may have held the lock at the fork
+        self._lock, self._failure = threading.Lock(), error.message
+        for handle in list(self._open):
+            handle.leave_to_parent(error)
+
+    def _register(self, handle: Pending[Any], callback: Callable[..., None], *args: Any) -> None:
+        """Schedule the work for a handle, or fail the handle if the connection is closed."""
+        with self._lock:
+            if not self._failure:
+                self._open[handle] = None
+                self._loop.call_soon_threadsafe(callback, *args)
+                return
+        handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, self._failure))
+
+    def _spawn(self, work: Callable[[], Any]) -> None:
+        if not self._failure:
+            self._tasks.add(task := self._loop.create_task(work()))
+            task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            # A bug goes to the event loop's exception handler
+            task.result()
+
+    async def _settle(self, answer: AnswerHandle[T], work: Callable[[], Awaitable[T]]) -> None:
+        try:
+            answer.settle(await work(), None)
+        except RaytxError as error:
+            answer.settle(None, error)
+        with self._lock:
+            self._open.pop(answer, None)
+
+    async def _accepted(self, handle: Handle) -> str:
+        """Look the transaction up until it is durable; only its own request can fail the handle.
+
+        The submit is never resent, since one copy could be refused while the other commits.
+        """
+        delays = backoff(RETRY_S_MIN, RETRY_S_MAX)
+        while handle.transaction is None:
+            if (request := self._shards.unanswered(handle.number)) is None:
+                raise handle._error or _abandoned()
+            message, _ = await self._ask(partial(_until_accepted, request), handle.number)
+            if message is not None and message.status is OutcomeStatus.ACCEPTED:
+                handle._id = message.transaction
+            elif message is not None:
+                await self._wait(self._loop.create_future(), next(delays), handle.number)
+        return handle.transaction
+
+    async def _waiting(self, handle: Handle) -> Waiting | None:
+        if self._shards.unanswered(handle.number) is not None:
+            # The shard answers the handle's own request when the flow sleeps or is decided
+            await self._wait(self._loop.create_future(), None, handle.number)
+        elif handle._waiting is not None and not handle._done:
+            transaction, delays = handle._waiting.transaction, backoff(RETRY_S_MIN, RETRY_S_MAX)
+            while (message := await self._look_up(transaction)) is None:  # noqa: ASYNC110 - a retry
+                await asyncio.sleep(next(delays))
+            _deliver(handle, _Goal(transaction, handle.key, handle._value_type, False), message)
+        if handle._done:
+            handle._get()
+            return None
+        if handle._waiting is None:
+            raise _abandoned()
+        return handle._waiting
+
+    async def _signal(self, make: Callable[[int], SignalRequest], wait_ms: int) -> str:
+        until_s, delays = self._loop.time() + wait_ms / 1000, backoff(RETRY_S_MIN, RETRY_S_MAX)
+        is_in_doubt = False
+        while True:
+            message, was_repeated = await self._ask(make)
+            assert message is not None
+            is_in_doubt |= was_repeated
+            if message.status is OutcomeStatus.ACCEPTED:
+                self.hurry(message.transaction)
+                return message.transaction
+            left_s = until_s - self._loop.time()
+            if message.status is OutcomeStatus.RETRY:
+                await asyncio.sleep(next(delays))
+            elif message.code == ErrorCode.UNKNOWN and left_s > 0:
+                await asyncio.sleep(min(next(delays), left_s))
+            elif is_in_doubt and (message.code in _TEMPORARY or message.retry_after_ms):
+                raise IndefiniteError(
+                    ErrorCode.UNREACHABLE,
+                    "the event was sent again after a lost connection, and one copy was refused "
+                    f"({error_of(message)}); the other may still be accepted: send it again",
+                )
+            else:
+                raise error_of(message)
+
+    def _poll_on_demand(self, handle: Pending[Any], goal: _Goal) -> None:
+        handle._demand = partial(self._demanded, goal)
+        if handle._callbacks:
+            # The shard has only just answered, so the first lookup can wait
+            self._register(handle, self._join, handle, goal, POLL_S_MIN)
+
+    def _demanded(self, goal: _Goal, handle: Pending[Any]) -> None:
+        self._register(handle, self._join, handle, goal, 0.0)
+
+    def _join(self, handle: Pending[Any], goal: _Goal, after_s: float) -> None:
+        poll = self.polls.get(goal.transaction)
+        if poll is None:
+            poll = self.polls[goal.transaction] = _Poll()
+            self._spawn(partial(self._poll, goal.transaction, poll, after_s))
+        poll.goals[handle] = goal
+
+    async def _poll(self, transaction: str, poll: _Poll, delay_s: float) -> None:
+        """Look a transaction up with growing pauses, for as long as a handle is waited for."""
+        delays, last = backoff(POLL_S_MIN, POLL_S_MAX), None
+        while True:
+            if delay_s and not poll.is_hurried:
+                poll.pause = self._loop.create_future()
+                await self._wait(poll.pause, delay_s)
+            poll.is_hurried = False
+            if not self._keep_wanted(poll):
+                break
+            message = await self._look_up(transaction)
+            # Start over whenever the transaction has moved on
+            if (state := message and (message.status, message.wait)) != last or not delay_s:
+                last, delays = state, backoff(POLL_S_MIN if message else RETRY_S_MIN, POLL_S_MAX)
+            delay_s = next(delays)
+            if message is not None:
+                for handle, goal in list(poll.goals.items()):
+                    _deliver(handle, goal, message)
+            if all(handle._done for handle in poll.goals):
+                delay_s = 0
+        del self.polls[transaction]
+
+    def _keep_wanted(self, poll: _Poll) -> bool:
+        """Drop the handles that nobody waits for; return whether any is left."""
+        with self._lock:
+            for handle in [one for one in poll.goals if not one._take_interest()]:
+                del poll.goals[handle]
+                self._open.pop(handle, None)
+        return bool(poll.goals)
+
+    async def _look_up(self, transaction: str) -> OutcomeMessage | None:
+        """Return a transaction's wait or outcome, or E_UNKNOWN; None means to retry."""
+        message, _ = await self._ask(lambda number: LookupRequest(number, "", transaction))
+        assert message is not None
+        is_refused = message.status is OutcomeStatus.REJECTED and message.code != ErrorCode.UNKNOWN
+        return None if is_refused or message.status is OutcomeStatus.RETRY else message
+
+    async def _ask(
+        self, make: Callable[[int], Question], unless: int = 0
+    ) -> tuple[OutcomeMessage | None, bool]:
+        """Return a shard's answer, and whether the question is in doubt.
+
+        The answer is None if the handle's request with the number `unless` is answered first.
+        """
+        future: asyncio.Future[OutcomeMessage | None] = self._loop.create_future()
+        number = 0
+        try:
+            async with self._room:
+                self.questions[number := self._shards.send_question(make)] = future
+                await self._wait(future, HELD_S, unless)
+            await self._wait(future, None, unless)
+            return future.result(), self._shards.is_in_doubt(number)
+        finally:
+            if self.questions.pop(number, None) is not None:
+                self._shards.forget(number)
+
+    async def _wait(
+        self, future: asyncio.Future[Any], limit_s: float | None, unless: int = 0
+    ) -> None:
+        """Wait for a future, which gets None once the request `unless` is answered."""
+        if unless and self._shards.unanswered(unless) is None:
+            _resolve(future)
+        if future.done():
+            return
+        if unless:
+            self.watchers.setdefault(unless, []).append(future)
+        try:
+            await asyncio.wait([future], timeout=limit_s)
+        finally:
+            if unless:
+                self.watchers[unless].remove(future)
+                if not self.watchers[unless]:
+                    del self.watchers[unless]
+
+
+def backoff(first_s: float, last_s: float) -> Iterator[float]:
+    """Yield delays that double up to a limit."""
+    while True:
+        yield first_s
+        first_s = min(2 * first_s, last_s)
+
+
+def _deliver(handle: Pending[Any], goal: _Goal, message: OutcomeMessage) -> None:
+    if message.status is OutcomeStatus.WAITING:
+        if isinstance(handle, Handle):
+            handle._waiting = waiting_of(message)
+    elif message.status is OutcomeStatus.REJECTED:
+        # The transaction existed, so a definite error would wrongly say that nothing happened
+        text = (
+            f"the log no longer has transaction {goal.transaction}: it ended longer ago than the "
+            "retention period, or was lost in a failover"
+        )
+        handle.settle(None, IndefiniteError(ErrorCode.UNKNOWN, text))
+    elif message.applied or not goal.needs_applied:
+        handle.settle(*from_message(message, goal.key, goal.value_type))
+
+
+def _until_accepted(request: Request, number: int) -> LookupRequest:
+    if isinstance(request, SubmitRequest):
+        fingerprint = fingerprint_of(request.saga, request.input)
+        return LookupRequest(number, request.key, "", fingerprint, Until.ACCEPTED)
+    key = "" if isinstance(request, ActRequest) else request.key
+    return LookupRequest(number, key, request.transaction, until=Until.ACCEPTED)
+
+
+def _resolve(future: asyncio.Future[Any], result: Any = None) -> None:
+    if not future.done():
+        future.set_result(result)
+
+
+def _abandoned() -> IndefiniteError:
+    return IndefiniteError(ErrorCode.UNREACHABLE, "the request was abandoned before its answer")
