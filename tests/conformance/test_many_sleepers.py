@@ -10,6 +10,7 @@ import pytest
 
 from conformance.flow_log import FlowLog, event
 from raytx.orchestrator.admin.backup import back_up, loaded
+from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import DueRequest, Ended, Woken
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at
@@ -49,14 +50,17 @@ class CountedSqlite(RealFiles):
 
 
 class CountedPostgres:
-    """Counts the rows and index entries that the server reads."""
-
     def __init__(self, place) -> None:
         self.open_log = place.open_log
 
     def work(self, log) -> int:
-        log.store.tables.rows("SELECT pg_stat_force_next_flush()")
-        return log.store.tables.value(_ROWS_READ)
+        return rows_read(log.store.tables)
+
+
+def rows_read(tables) -> int:
+    """The rows and index entries that the server has read."""
+    tables.rows("SELECT pg_stat_force_next_flush()")
+    return tables.value(_ROWS_READ)
 
 
 def new_place(data: Path | str):
@@ -138,3 +142,26 @@ def test_sleepers_and_lock_rows_survive_copies_and_backups(tmp_path, postgres_ur
         assert log.due() == [asleep, signalled]
         assert only(log.append(Woken(signalled, 1, NOW))).stored.flow.wakes[0].by_event
         log.store.close()
+
+
+@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+def test_pages_of_a_service_cost_what_they_return(name, request) -> None:
+    data = request.getfixturevalue("tmp_path" if name == "sqlite" else "postgres_url")
+    ids = [make_id(NOW, 7, 1, number) for number in range(3_000)]
+    # Every hundredth row is open
+    rows = [
+        (txn, "a", "take", int(at % 100 > 0), b"", b"", b"", "", "", 1, 0, 0, 0)
+        for at, txn in enumerate(ids)
+    ]
+    with closing(new_place(data).open_service("stock", "run")) as tables:
+        tables.begin()
+        tables.write(ServiceChanges(new=rows, values=[(txn, b"", 0) for txn in ids]))
+        tables.commit()
+        ticks = []
+        if name == "sqlite":
+            tables.database.connection.set_progress_handler(lambda: ticks.append(1), 5)
+        before = 0 if name == "sqlite" else rows_read(tables)
+        assert len(tables.open_keys((ids[1_000], "a"), 10)) == 10
+        assert len(tables.scan(ids[0][:8], ids[1_000], 10)) == 10
+        assert tables.scan("0!", None, 10) == []
+        assert 0 < (len(ticks) if name == "sqlite" else rows_read(tables) - before) < 150
