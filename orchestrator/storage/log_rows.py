@@ -76,7 +76,8 @@ _DECODER = msgspec.msgpack.Decoder(Envelope)
 
 def encode_record(sequence: int, at_ms: int, record: Record) -> tuple[int, int, bytes]:
     data = _ENCODER.encode(Envelope(RECORD_SCHEMA, at_ms, record))
-    return sequence, crc_of(sequence, data), data
+    # `crc_of`, written out because every record passes here
+    return sequence, zlib.crc32(data, sequence & 0xFFFFFFFF), data
 
 
 def decode_record(data: bytes) -> Envelope:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, compress
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -125,6 +126,7 @@ class SqliteTables(Tables):
             ) from error
         self.uuid, self.epoch, self.restarts = database.uuid, database.epoch, database.restarts
         self.commit_ms = database.commit_ms
+        self._lists_of = attrgetter(*self._STATEMENTS)
         self.sql: Sql = SqliteSql(database.connection)
 
     def begin(self) -> None:
@@ -190,9 +192,10 @@ class SqliteTables(Tables):
         self.commit()
 
     def _write(self, changes: object) -> None:
-        for name, statement in self._STATEMENTS.items():
-            if rows := getattr(changes, name):
-                self._execute(statement, rows)
+        # Most lists are empty, and `compress` skips them without running Python code
+        lists = self._lists_of(changes)
+        for statement, rows in compress(zip(self._STATEMENTS.values(), lists, strict=True), lists):
+            self._execute(statement, rows)
 
     def _execute(self, statement: str, rows: Sequence[Columns]) -> None:
         connection = self.database.connection
