@@ -120,6 +120,9 @@ class BatchingClient(Generic[Op, Result]):
         self._carrying: dict[int, list[Op]] = {}
         # Moving average of how long such a call takes
         self._round_s = GATHER_S_MIN
+        # The batch of a call that now merely collects: the server answers its oldest call, so an
+        # earlier one that was collecting has taken its results. Nothing gathers behind it
+        self._collector: list[Op] | None = None
         # Whether somebody waits for an operation that is not sent yet
         self._urgent = False
         self._deferral: asyncio.TimerHandle | None = None
@@ -179,7 +182,8 @@ class BatchingClient(Generic[Op, Result]):
                     DEFER_S, self._end_deferral
                 )
                 break
-            if self._carrying and len(self._unsent) < BATCH_MAX:
+            is_gathering = any(batch is not self._collector for batch in self._carrying.values())
+            if is_gathering and len(self._unsent) < BATCH_MAX:
                 delay_s = min(max(2 * self._round_s, GATHER_S_MIN), self._channel.gather_s_max)
                 self._gathered = self._gathered or asyncio.get_running_loop().call_later(
                     delay_s, self._send_beside
@@ -250,17 +254,20 @@ class BatchingClient(Generic[Op, Result]):
         except IndefiniteError as error:
             await self._reconnect(error)
             return
-        if batch:
+        has_collected = not batch or batch is self._collector
+        if not has_collected:
             self._round_s += (loop.time() - began_s - self._round_s) / 8
         self._stop_gathering()
-        self._settle(answer, batch)
+        if self._settle(answer, batch) and has_collected:
+            self._collector = next(iter(self._carrying.values()), None)
 
     def _stop_gathering(self) -> None:
         if self._gathered is not None:
             self._gathered.cancel()
             self._gathered = None
 
-    def _settle(self, answer: bytes, batch: list[Op]) -> None:
+    def _settle(self, answer: bytes, batch: list[Op]) -> bool:
+        """Deliver the results of a call; returns whether it had any."""
         session_id, results, sent = self._channel.decode(answer)
         if sent:
             if session_id != self._tally.session_id:
@@ -282,6 +289,7 @@ class BatchingClient(Generic[Op, Result]):
             self._session_id = session_id
         if results:
             self._channel.deliver(results)
+        return bool(results)
 
     def _send_again(self, but: Iterable[Op] = ()) -> None:
         """Queue the outstanding operations again, in their first order."""

@@ -108,6 +108,27 @@ async def test_what_gathered_leaves_beside_a_call_that_takes_long() -> None:
     await caller.close()
 
 
+async def test_nothing_gathers_behind_a_call_whose_results_an_earlier_call_took(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
+    port, delivered = Port(), []
+    caller = caller_of(port, delivered, gather_s_max=60)
+    port.responder.busy = True
+    # It stays outstanding, as a step that waits for a lock does, so a call always collects
+    caller.send([Op("waiter", 2)])
+    await until(lambda: port.calls)
+    port.responder.put("peer", [Op("waiter", 1)])
+    await until(lambda: port.calls[-1] == [])
+    for operation in map(Op, "abc"):
+        caller.send([operation])
+        await until(lambda operation=operation: port.calls[-1] == [operation])
+        port.responder.put("peer", [operation])
+        await until(lambda operation=operation: operation in delivered)
+    assert len(port.calls) == 5
+    await caller.close()
+
+
 async def test_what_fills_a_call_leaves_beside_another_at_once(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
