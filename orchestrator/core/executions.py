@@ -29,6 +29,7 @@ from raytx.orchestrator.core.transaction import (
     NEVER_MS,
     Execution,
     Phase,
+    Stage,
     StepProgress,
     Transaction,
     Waiter,
@@ -125,7 +126,9 @@ class Executions:
     def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
         """A service has asked about a lock row, perhaps to wound its transaction."""
         # Once the decision is on its way to the log, the locks must stay
-        if txn.deciding is not None or txn.decided is not None or txn.is_parked:
+        if txn.deciding is not None or txn.decided is not None:
+            return
+        if txn.stage is Stage.QUEUED or txn.is_parked:
             return
         execution = execution_of(txn)
         if inquiry.key is not None and (inquiry.wound or execution.held is None):

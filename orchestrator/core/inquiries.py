@@ -9,7 +9,7 @@ from raytx.orchestrator.core.executions import execution_of, finishing_execution
 from raytx.orchestrator.core.ids import began_ms_of
 from raytx.orchestrator.core.messages import Command, Inquiry, Kind
 from raytx.orchestrator.core.records import Decided, StoredTransaction
-from raytx.orchestrator.core.transaction import Stage, Transaction, fate_of
+from raytx.orchestrator.core.transaction import Stage, Transaction, Trust, fate_of
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -78,10 +78,13 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """Whether to drop a lock row of an earlier execution.
 
     Such a row normally stays, so that the new execution reads the same values after a crash. It
-    must go if its transaction waits for a lock, as it may be part of a deadlock, or is parked.
+    must go if its transaction waits for a lock, as it may be part of a deadlock, or is idle.
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
+    if txn.stage is Stage.QUEUED:
+        # It may have a stored decision that it has not taken up yet
+        return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
     return txn.waits_for_lock or txn.is_parked
 
 

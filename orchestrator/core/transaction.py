@@ -168,7 +168,7 @@ class Transaction(msgspec.Struct, eq=False):
     steps: dict[str, StepProgress] = {}
     # The results that request builders have needed so far, decoded, by step
     results: dict[str, Any] = {}
-    # Whether `plan_finish` has run
+    # Whether `plan_finish` has run; recovery runs it at once for a stored decision
     is_finish_planned: bool = False
     # Steps of a saga that have not voted yes
     votes_missing: int = 0

@@ -48,6 +48,8 @@ from raytx.orchestrator.limits import clipped
 
 # How long an outcome waits for its commits or rollbacks by default
 APPLY_WAIT_MS = 1_000
+# A timer takes memory until it is due, and most flows end or sleep long before their deadline
+FIRST_TIMER_MS = 1_000
 
 # Members of enums that are needed for every message, bound once: looking one up costs as much as
 # calling a function. Other modules of the core do the same.
@@ -117,6 +119,8 @@ class TwoPhaseCommit:
         assert txn.saga is not None
         if txn.flow is not None:
             self.flows.start(txn)
+            self._delivery.arm(txn, min(txn.deadline_ms, self._call.now_ms + FIRST_TIMER_MS))
+            return
         for step in txn.saga.roots:
             if txn.deciding is None:
                 self.send_prepare(txn, txn.steps[step.name])

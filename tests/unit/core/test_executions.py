@@ -313,3 +313,21 @@ def test_the_limit_also_ends_locks_from_before_a_crash() -> None:
     bench = bench_of(saga(step("c"), step("a", "c")), [stored])
     bench.core.wound([Inquiry(stored.begun.transaction, "a", 2, FIRST)], bench.now_ms)
     assert codes(bench.tick(LOCK_MS_MAX)) == [("Decided", "E_TIMEOUT")]
+
+
+@pytest.mark.parametrize("version", [1, 7])
+def test_a_commit_that_waits_for_its_turn_after_a_restart_keeps_its_locks(version: int) -> None:
+    stored = [stored_transaction(n, Decision.COMMIT, version=version) for n in range(200)]
+    bench = bench_of(adopted=stored)
+    asked = Inquiry(stored[-1].begun.transaction, "a", 2, FIRST, wound=True)
+    bench.core.wound([asked], bench.now_ms)
+    assert bench.core.inquire([asked]) == ([], [])
+    assert ("Decided", "E_TIMEOUT") not in codes(bench.tick(LOCK_MS_MAX))
+
+
+def test_a_suspect_that_waits_for_its_trial_gives_up_its_locks() -> None:
+    stored = stored_transaction(recoveries=5)
+    (command,), _ = bench_of(adopted=[stored]).core.inquire(
+        [Inquiry(stored.begun.transaction, "a", 2, FIRST)]
+    )
+    assert (command.kind, command.execution) == (Kind.ROLLBACK, FIRST)

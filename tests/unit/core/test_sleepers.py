@@ -293,3 +293,12 @@ def test_a_quarantined_flow_that_has_slept_is_parked_and_a_retry_tries_it_again(
     bench.silent = set()
     bench.act(ActKind.RETRY)
     assert bench.stored().state is State.COMMITTED
+
+
+def test_no_timer_outlives_a_flow_for_long() -> None:
+    bench = asleep()
+    bench.tick(2_000)
+    assert bench.core.next_due_ms is None
+    bench.signal()
+    bench.tick(2_000)
+    assert (bench.stored().state, bench.core.next_due_ms) == (State.COMMITTED, None)
