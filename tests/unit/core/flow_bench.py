@@ -32,6 +32,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
 )
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
+from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -85,6 +86,7 @@ class FlowBench:
         sent: every command so far.
         records: every record that the log was asked to store.
         answers: by the number of the request.
+        spans: set it to trace the flows.
     """
 
     def __init__(self, flow: Flow | Callable[..., Any], **options: Any) -> None:
@@ -96,6 +98,7 @@ class FlowBench:
         self.records: list[Record] = []
         self.events: list[LogEvent] = []
         self.answers: dict[int, OutcomeMessage] = {}
+        self.spans: ShardSpans | None = None
         self._number = self._incarnation = 0
         self.restart(flow)
 
@@ -116,6 +119,8 @@ class FlowBench:
     def submit(self, key: str = "k", n: int = 1) -> int:
         caller = self._caller()
         request = SubmitRequest(caller.number, key, "order", encode_plain({"n": n}), 0)
+        if self.spans is not None:
+            (request,) = self.spans.rooted([request])
         self.run(self.core.submit([(caller, request)], self.now_ms))
         return caller.number
 
@@ -190,12 +195,16 @@ class FlowBench:
         waiting = deque([first])
         while waiting:
             effects, core, now_ms = waiting.popleft(), self.core, self.now_ms
+            if self.spans is not None:
+                self.spans.applied(effects)
             self.answers |= {caller.number: outcome for caller, outcome in effects.outcomes}
             self.events += effects.log_events
             self._queue += effects.records
             commands = [one for queue in effects.commands.values() for one in queue]
             self.sent += commands
             if replies := [_serve(one) for one in commands if one.step not in self.silent]:
+                if self.spans is not None:
+                    self.spans.received(replies)
                 waiting.append(core.receive(replies, now_ms))
             for lookup in effects.lookups:
                 contents = self.log.tables.contents
@@ -213,7 +222,10 @@ class FlowBench:
         batch = [EpochRecord(self.core.epochs[partition_of(r.transaction)], r) for r in records]
         request = AppendRequest(1, 0, str(self._incarnation), self._sequence, batch)
         (reply,) = self.log.append([request], self.now_ms)
-        return self.core.appended(zip(records, reply.results, strict=True), self.now_ms)
+        results = list(zip(records, reply.results, strict=True))
+        if self.spans is not None:
+            self.spans.appended(results)
+        return self.core.appended(results, self.now_ms)
 
     def _caller(self) -> ReplyTo:
         self._number += 1
