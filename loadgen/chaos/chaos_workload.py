@@ -28,7 +28,7 @@ from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, SeedDataFeed, 
 from raytx.orchestrator.checkers.list_append import FLOW, SIDES
 from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import Handle
+from raytx.orchestrator.client.handle import AnswerHandle, Handle
 from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 
@@ -47,6 +47,7 @@ EVENT_DELAYS_S = (0.0, 0.0, 0.5, 0.5, 1.2, 1.5, 3.0, None)
 _WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
 # Orders and lists that one snapshot reads
 SNAPSHOT_ORDERS, SNAPSHOT_LISTS = 4, 12
+SNAPSHOT_S_MAX = 5.0
 
 # A service, one of its queries, and the request
 Query = tuple[str, str, Any]
@@ -87,12 +88,12 @@ class ChaosWorkload:
     def work(self, number: int) -> Work:
         work = self._sources[number % len(self._sources)].work(number)
         is_probe = number >= self.orders - PROBES
-        if self._flows and work.saga in _WAITS and not is_probe:
-            waits = _draw(work.key, "wait") % WAITS_ONE_IN == 0
-            work.input.update({_WAITS[work.saga][0]: WAIT_MS} if waits else {})
+        may_wait = self._flows and work.saga in _WAITS and not is_probe
+        if may_wait and _draw(work.key, "wait") % WAITS_ONE_IN == 0:
+            work.input[_WAITS[work.saga][0]] = WAIT_MS
         return work
 
-    def queries(self, numbers: range, draw: random.Random) -> list[Query]:
+    def queries(self, numbers: range, draw: random.Random, *, outbox: bool) -> list[Query]:
         """Return queries of data that the transactions with these numbers change."""
         found: list[Query] = []
         for number in draw.choices(numbers, k=SNAPSHOT_ORDERS) if self.shop else ():
@@ -103,7 +104,7 @@ class ChaosWorkload:
                 ("inventory", "order", lookup),
                 ("payment", "balance", {"account": order["customer"]}),
                 ("shipping", "shipment", lookup),
-                ("notification", "outbox", lookup),
+                *([("notification", "outbox", lookup)] if outbox else []),
             ]
         if self.lists:
             keys = draw.sample(self.lists.keys_in_use(draw.choice(numbers)), SNAPSHOT_LISTS)
@@ -217,19 +218,21 @@ class ChaosClient:
     def take_snapshot(self, queries: list[Query]) -> None:
         """Record a snapshot; one that fails because of a fault shows nothing, and is left out."""
         began_us = time.monotonic_ns() // 1_000
+        labelled = {str(number): query for number, query in enumerate(queries)}
         try:
-            taken = self._client.snapshot({str(n): query for n, query in enumerate(queries)})
-            answers = taken.answer()
+            answers = self._client.snapshot(labelled, timeout_s=SNAPSHOT_S_MAX).answer()
         except RaytxError as error:
-            self._count(f"snapshots failed with {error.code}")
+            self._count(f"snapshot:{error.code}")
             return
-        found = [
-            QueryAnswer(*query, None, answer.code)
-            if isinstance(answer, Refused)
-            else QueryAnswer(*query, answer)
-            for query, answer in zip(queries, answers.values(), strict=True)
-        ]
-        self._history.snapshot(began_us, taken.position, found)
+        found = []
+        for label, query in labelled.items():
+            answer = answers[label]
+            found.append(
+                QueryAnswer(*query, None, answer.code)
+                if isinstance(answer, Refused)
+                else QueryAnswer(*query, answer)
+            )
+        self._history.snapshot(began_us, answers.position, found)
 
     def _plan_event(self, key: str, event: str) -> None:
         delay_s = EVENT_DELAYS_S[_draw(key, "delay") % len(EVENT_DELAYS_S)]
@@ -245,7 +248,7 @@ class ChaosClient:
         sent = self._client.signal(event, verdict, key=key, wait_ms=WAIT_MS)
         sent.add_done_callback(partial(self._on_signalled, number))
 
-    def _on_signalled(self, number: int, sent: Any) -> None:
+    def _on_signalled(self, number: int, sent: AnswerHandle[str]) -> None:
         try:
             self._history.ok(number, sent.answer(timeout_s=0))
         except DefiniteError as error:

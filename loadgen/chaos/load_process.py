@@ -248,16 +248,14 @@ class LoadWorker:
 
     def _take_snapshots(self) -> None:
         draw = random.Random(f"{self._options.seed}/snapshots/{self._life}")
-        services = self._client.deployment.app.by_service
+        notification = self._client.deployment.app.by_service.get("notification")
+        # In the ordinary shop the messages follow the commit, so a snapshot may lack them
+        outbox = notification is not None and notification.is_serializable
         while not self._feed.draining:
             time.sleep(SNAPSHOT_PAUSE_S)
             end = self._feed.next + 1
             in_flight = range(max(0, end - 1 - self._options.concurrency), end)
-            queries = self._workload.queries(in_flight, draw)
-            if not services.get("notification", services[queries[0][0]]).is_serializable:
-                # Its messages follow the commit, so a snapshot may lack them
-                queries = [query for query in queries if query[0] != "notification"]
-            self._port.take_snapshot(queries)
+            self._port.take_snapshot(self._workload.queries(in_flight, draw, outbox=outbox))
 
     def _on_recovery(self, kill: Kill, took_ms: float) -> None:
         self._send(recovered=kill.number, took_ms=round(took_ms, 3))

@@ -323,11 +323,9 @@ class _Attempt:
         self._states = {name: state.layered({}, []) for name, state in states.items()}
         self._planned = iter(choices)
         self._flow_records = FlowRecords().extended(logged.flow_records)
-        self._recorded = {
-            answer.step: answer
-            for record in (*self._flow_records.stages, logged.decided.flow or FlowEnd())
-            for answer in record.answers
-        }
+        answers = [answer for stage in self._flow_records.stages for answer in stage.answers]
+        answers += (logged.decided.flow or FlowEnd()).answers
+        self._recorded = {answer.step: answer for answer in answers}
         self.matches = self.lacks_rows = self.has_conflict = False
         self.problem = ""
         self.choices: list[tuple[int, int]] = []

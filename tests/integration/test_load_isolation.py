@@ -1,0 +1,35 @@
+"""On a real Ray, both checkers pass with locks, and fail for the same load without them."""
+
+from __future__ import annotations
+
+import pytest
+
+from integration.shop import running
+from integration.test_load_kinds import raytx
+from raytx.loadgen.checker.stores import open_stores
+from raytx.loadgen.results.schema import LoadResult
+from raytx.orchestrator.checkers.serial_replay import replay_serially
+from raytx.orchestrator.runtime.app import load_app
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "is_isolated"), [("app", True), ("compensating_app", False)])
+def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_isolated):
+    data, path = tmp_path / "data", f"raytx.orchestrator.checkers.list_append:{name}"
+    with running(data, path):
+        load = ["--workload", "append", "--flow", "--orders", 300, "--concurrency", 32]
+        ended = raytx("load", "--data", data, *load, "--json")
+    result = LoadResult.model_validate_json(ended.stdout)
+    assert (result.ok, "G" not in result.history["findings"]) == (is_isolated, is_isolated)
+    assert result.history["counts"]["list_transactions"] == 300
+    app = load_app(path)
+    with open_stores(data, app) as stores:
+        replayed = replay_serially(
+            app,
+            stores.log.records,
+            lambda ids: [row for ledger in stores.ledgers.values() for row in ledger.rows_of(ids)],
+            states={service: ledger.state() for service, ledger in stores.ledgers.items()},
+            services=app.by_service,
+        )
+    assert (not replayed.differences) is is_isolated
+    assert (replayed.counts["transactions"] == result.committed) is is_isolated
