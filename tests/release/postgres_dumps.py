@@ -46,14 +46,14 @@ def url_with_tables(name: str, server: PostgresServer) -> str:
     return f"{server.url}&options=-csearch_path%3D{name}_tables&schema={name}"
 
 
-def make(name: str, server: PostgresServer, scratch: Path) -> None:
+def make(name: str, server: PostgresServer, scratch: Path, to: Path = FOLDER) -> None:
     place = place_at(f"{server.url}&schema={name}")
     assert not cli(["copy", str(unpack(name, scratch)), place.data], standalone_mode=False)
     # So that it has what owners leave too
     place.open_log("first").close()
     for service in place.manifest().services:
         place.open_service(service, "first").close()
-    dump(name, server, FOLDER)
+    dump(name, server, to)
 
 
 def dump(name: str, server: PostgresServer, to: Path) -> None:

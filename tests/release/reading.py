@@ -49,7 +49,8 @@ def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
 
 def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
-    return Path(__file__).parent / ("bc56c65" if name in OF_BC56C65 else f"format_{DIRECTORIES[name]}")
+    formats = DIRECTORIES | {"theatre": 4}
+    return Path(__file__).parent / ("bc56c65" if name in OF_BC56C65 else f"format_{formats[name]}")
 
 
 def unpack(name: str, to: Path) -> Path:

@@ -1,0 +1,81 @@
+"""Makes the samples of data formats 4 (a directory) and 5 (a PostgreSQL dump with the same contents).
+
+From the folder `tests`, with a release that writes these formats:
+
+    PYTHONPATH=. python release/make_format_4.py
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from raytx import Client, Settings, connect
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.testing.postgres_server import PostgresServer
+from release.make_format import KEPT_MS, WAIT_S, is_asked, pack
+from release.postgres_dumps import make
+from release.reading import folder, raytx
+from release.theatre import Approval, Booking, approval, book
+
+NAME = "theatre"
+DUMP_FOLDER = Path(__file__).parent / "format_5"
+
+
+def write(client: Client, data: Path) -> None:
+    """Two commits, one after an event; a refusal; a sleeper; and a commit whose lock row is not applied."""
+    client.submit(book, Booking(guest="ann", seat="1"), key="plain").outcome(WAIT_S)
+    client.submit(book, Booking(guest="bob", seat="1"), key="refused").outcome(WAIT_S)
+    approved = client.submit(book, Booking(guest="cleo", seat="2", needs_approval=True), key="approved")
+    asleep = client.submit(book, Booking(guest="dan", seat="3", needs_approval=True), key="asleep")
+    for handle in (approved, asleep):
+        handle.waiting().answer(WAIT_S)
+    client.signal(approval, Approval(by="eve"), key="approved").answer(WAIT_S)
+    approved.outcome(WAIT_S)
+    (seats,) = [one["pid"] for one in client.deployment.statuses() if one["name"].endswith("seats")]
+    client.submit(book, Booking(guest="slow", seat="4"), key="locked")
+    until(lambda: is_asked(data))
+    os.kill(seats, signal.SIGSTOP)
+    until(lambda: raytx(data, "list", "--key", "locked")["transactions"][0]["state"] == "committing")
+
+
+def until(condition: Callable[[], bool]) -> None:
+    end_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < end_s
+        time.sleep(0.05)
+
+
+def write_and_kill(data: Path) -> None:
+    client = connect(data, app="release.theatre:app", settings=Settings(shards=1, retention_ms=KEPT_MS))
+    actors = [one["pid"] for one in client.deployment.statuses()]
+    try:
+        write(client, data)
+    except BaseException:
+        client.close()
+        raise
+    record = place_at(data).record()
+    # The supervisor first, or it would start the others again
+    for pid in (*(one.pid for one in (record.owner, *record.processes)), *actors, os.getpid()):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) > 1:
+        write_and_kill(Path(sys.argv[1]))
+    with PostgresServer() as server, tempfile.TemporaryDirectory() as scratch:
+        directory = Path(scratch, "written")
+        written = subprocess.run([sys.executable, __file__, str(directory)], check=False)
+        assert written.returncode == -signal.SIGKILL, written
+        for one in (folder(NAME), DUMP_FOLDER):
+            one.mkdir(exist_ok=True)
+        pack(NAME, directory)
+        make(NAME, server, Path(scratch), DUMP_FOLDER)
