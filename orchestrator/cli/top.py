@@ -149,13 +149,13 @@ class StatusReader:
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
         """Yield a frame and its remarks (pauses and errors) at every interval, forever."""
-        before, _ = self._read()
+        before, _, _ = self._read()
         # Never set: rates are measured between two readings, so the time has to pass.
         pause = threading.Event()
         while True:
             pause.wait(every_s)
-            after, remarks = self._read()
-            yield frame(before, after), remarks
+            after, sleeping, remarks = self._read()
+            yield frame(before, after, sleeping), remarks
             before = after
 
     def close(self) -> None:
@@ -166,22 +166,24 @@ class StatusReader:
 
         return attach(self.place.path)
 
-    def _read(self) -> tuple[Sequence[Status], list[str]]:
+    def _read(self) -> tuple[Sequence[Status], int | None, list[str]]:
+        """Return the statuses, the number of sleeping flows, and remarks."""
         try:
             record = self.place.record()
             if record is not None and record.run != self._deployment.run:
                 self._deployment.stop()
                 self._deployment = self._attach()
-            return self._deployment.statuses(self._timeout_s), self._paused()
+            statuses = self._deployment.statuses(self._timeout_s)
+            with closing(LogReader(self.place.read_log())) as log:
+                paused = [f"paused: {describe_pause(one)}" for one in log.pauses().paused]
+                return statuses, sum(log.sleeper_counts().values()), paused
         except RaytxError as error:
-            return [], [f"{error.code}: {error.message}"]
-
-    def _paused(self) -> list[str]:
-        with closing(LogReader(self.place.read_log())) as log:
-            return [f"paused: {describe_pause(one)}" for one in log.pauses().paused]
+            return [], None, [f"{error.code}: {error.message}"]
 
 
-def frame(before: Sequence[Status], after: Sequence[Status]) -> dict[str, Any]:
+def frame(
+    before: Sequence[Status], after: Sequence[Status], sleeping: int | None = None
+) -> dict[str, Any]:
     """Compute the output of `top --json`; rates are per second, and unknown values are None."""
     window = MetricsWindow.between(before, after)
     shards, breakers = window.shards, breakers_of(after)
@@ -189,7 +191,7 @@ def frame(before: Sequence[Status], after: Sequence[Status]) -> dict[str, Any]:
     return {
         "at_ms": window.at_ms,
         "seconds": window.seconds,
-        "totals": _totals(window),
+        "totals": _totals(window) | {"sleeping": sleeping},
         "lock_waits": [one._asdict() for one in lock_waiters(after)],
         "sagas": [_saga(name, own) for name, own in sagas.items()],
         "services": [
@@ -213,7 +215,6 @@ def _totals(window: MetricsWindow) -> dict[str, Any]:
         "parked": window.of(LOG).total("parked"),
         "in_doubt": window.services.total("in_doubt"),
         "fenced": shards.total("fenced"),
-        "sleeping": window.of(LOG).total("sleepers"),
         "lock_waiters": window.services.total("lock_waiters"),
     }
 

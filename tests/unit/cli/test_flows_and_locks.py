@@ -219,10 +219,11 @@ def test_sleepers_and_short_lock_waits_warn_nobody(data: Path) -> None:
 
 
 def test_top_shows_who_waits_for_which_key() -> None:
-    found = frame([], [wallet(lock_wait(AWAKE, KEY, PARKED, BEGAN_MS))])
+    log = status_of("log", figures=MetricsSnapshot(0).plain() | {"at_ms": BEGAN_MS})
+    found = frame([], [log, wallet(lock_wait(AWAKE, KEY, PARKED, BEGAN_MS))], sleeping=4)
     assert (found["totals"]["lock_waiters"], found["lock_waits"][0]["holder"]) == (1, PARKED)
     text = drawn(view(found, "", [], 220))
-    assert "waiting for locks 1" in text
+    assert "sleeping 4   waiting for locks 1" in text
     assert re.search(
         f"{AWAKE[:14]} +charge +wallet +{re.escape(SHOWN_KEY)} +{PARKED[:14]} +2.00 s", text
     )
