@@ -2,12 +2,19 @@
 
 Transaction ids sort by age, so a smaller id is an older transaction. No method looks at all locks
 or all waiters, except those for reports and for the repeated wounds.
+
+A waiter *claims* the one key that blocks it: no younger step may take that key in a conflicting
+mode, so a stream of readers cannot starve a writer. Its other keys stay available, or one large
+order would hold up everybody who shares any item with it. When the key is free, the waiter may
+therefore be blocked by another one. After a bounded number of such *setbacks* it claims all its
+keys, and then waits only for older transactions and for the present holders, which it wounds.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Mapping
+from heapq import heappop, heappush
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -22,6 +29,9 @@ INSERT: Final = 2
 EXCLUSIVE: Final = SHARED | INSERT
 # Stands for the set of all keys, which iteration reads, and creating or deleting a key changes
 KEY_SET: Final = None
+# A waiter accepts as many setbacks as there are waiters, and at least so many. With a fixed number,
+# all waiters of a long queue would reach it, and would then run strictly one after the other.
+SETBACKS_MIN: Final = 8
 
 LockKey = str | None
 Modes = dict[LockKey, int]
@@ -47,7 +57,7 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Waiter(msgspec.Struct, gc=False):
-    """A step that waits for locks; it is in the queue of each key in `modes`."""
+    """A step that waits for locks."""
 
     key: Key
     execution: int
@@ -58,6 +68,7 @@ class Waiter(msgspec.Struct, gc=False):
     since_ms: int
     # The one key whose release makes it worth looking at this waiter again
     blocked_on: LockKey = None
+    setbacks: int = 0
 
 
 class Contest(NamedTuple):
@@ -68,7 +79,7 @@ class Contest(NamedTuple):
 
 
 class _Queue:
-    """The waiters of one key, oldest first: all by mode, and those that are blocked on it."""
+    """The waiters that claim one key, oldest first: by mode, and those that are blocked on it."""
 
     __slots__ = ("blocked", "by_mode")
 
@@ -77,7 +88,7 @@ class _Queue:
         self.blocked: list[Key] = []
 
     def oldest_in_conflict(self, mode: int) -> str:
-        """The oldest transaction that waits for a conflicting mode; "" if there is none."""
+        """The oldest transaction that claims a conflicting mode; "" if there is none."""
         oldest = ""
         for wanted, steps in self.by_mode.items():
             if conflict(mode, wanted) and (not oldest or steps[0][0] < oldest):
@@ -93,7 +104,6 @@ class LockTable:
 
     Attributes:
         changed: for each step whose row has changed since `settle`, its row before that.
-        waiting: the number of waiters.
     """
 
     def __init__(self, rows: Iterable[LockRow] = (), waiters: Iterable[Waiter] = ()) -> None:
@@ -102,6 +112,7 @@ class LockTable:
         self._holders: dict[LockKey, dict[str, int]] = {}
         self._buffers: dict[str, tuple[int, Writes]] = {}
         self._waiters: dict[str, dict[str, Waiter]] = {}
+        self._claims: dict[Key, Modes] = {}
         self._queues: dict[LockKey, _Queue] = {}
         # A dictionary as an ordered set: the order of a set of texts differs between processes
         self._freed: dict[LockKey, None] = {}
@@ -109,7 +120,6 @@ class LockTable:
         self._wounded: set[str] = set()
         self._waited: dict[Key, Waiter | None] = {}
         self.changed: dict[Key, LockRow | None] = {}
-        self.waiting = 0
         for lock in sorted(rows, key=attrgetter("position")):
             self._add(lock)
         for waiter in waiters:
@@ -120,6 +130,15 @@ class LockTable:
     def holding(self) -> int:
         """The number of transactions that hold locks."""
         return len(self._rows)
+
+    @property
+    def waiting(self) -> int:
+        return len(self._claims)
+
+    @property
+    def has_freed(self) -> bool:
+        """Whether `unblocked` may find a waiter."""
+        return bool(self._freed)
 
     @property
     def locked_keys(self) -> int:
@@ -190,29 +209,30 @@ class LockTable:
     def leave(self, waiter: Waiter) -> None:
         transaction, step = waiter.key
         self._waited.setdefault(waiter.key, waiter)
-        self.waiting -= 1
         del self._waiters[transaction][step]
         if not self._waiters[transaction]:
             del self._waiters[transaction]
-        _remove(self._queues[waiter.blocked_on].blocked, waiter.key)
-        for key, mode in waiter.modes.items():
-            queue = self._queues[key]
-            _remove(queue.by_mode[mode], waiter.key)
-            if not queue.by_mode[mode]:
-                del queue.by_mode[mode]
-            if queue.by_mode:
-                self._freed[key] = None
-            else:
-                del self._queues[key]
+        self._unclaim(waiter)
+
+    def set_back(self, waiter: Waiter, setbacks: int, blocked_on: LockKey) -> None:
+        """Note that a queued waiter has had its turn, and is blocked again."""
+        self._unclaim(waiter)
+        waiter.setbacks, waiter.blocked_on = setbacks + 1, blocked_on
+        self._claim(waiter)
 
     def unblocked(self) -> Iterator[Waiter]:
-        """Take the waiters that can get their locks now; run each before asking for the next."""
-        while self._freed:
-            key, _ = self._freed.popitem()
-            if key in self._queues and (waiter := self._unblocked_on(key)):
-                self._freed[key] = None
-                self.leave(waiter)
-                yield waiter
+        """Take the waiters that can get their locks, oldest first; run each before the next."""
+        candidates: list[Key] = []
+        while self._freed or candidates:
+            while self._freed:
+                for step in self._first_in_line(self._freed.popitem()[0]):
+                    heappush(candidates, step)
+            if candidates:
+                transaction, name = heappop(candidates)
+                waiter = self.waiters_of(transaction).get(name)
+                if waiter is not None and self._review(waiter):
+                    self.leave(waiter)
+                    yield waiter
 
     def take_wounds(self) -> dict[str, Contest]:
         """The holders that were wounded since the last call."""
@@ -243,7 +263,7 @@ class LockTable:
         return table
 
     def _blocker_of(self, transaction: str, key: LockKey, mode: int) -> str:
-        """A conflicting holder, else an older conflicting waiter; "" if there is neither."""
+        """A conflicting holder, else an older waiter whose claim conflicts; else ""."""
         holders = self._holders.get(key, _NOBODY)
         for holder, held in holders.items():
             if holder != transaction:
@@ -257,46 +277,60 @@ class LockTable:
         oldest = queue.oldest_in_conflict(mode)
         return oldest if oldest < transaction else ""
 
-    def _unblocked_on(self, key: LockKey) -> Waiter | None:
-        """A waiter that was blocked on this key and has no blocker now."""
-        holders = self._holders.get(key, _NOBODY)
-        if len(holders) == 1:
-            # The only holder may wait for a stronger mode, behind waiters that wait for it
-            for waiter in list(self.waiters_of(next(iter(holders))).values()):
-                if waiter.blocked_on == key and self._review(waiter):
-                    return waiter
-        blocked = self._queues[key].blocked
-        while blocked:
-            transaction, step = blocked[0]
-            waiter = self._waiters[transaction][step]
-            # Younger waiters want the same mode or a conflicting one, so they are blocked as well
-            if self._blocker_of(transaction, key, waiter.modes[key]):
-                return None
-            if self._review(waiter):
-                return waiter
-        return None
+    def _first_in_line(self, key: LockKey) -> list[Key]:
+        """The waiters that a change of this key may have unblocked.
+
+        Those behind the oldest want its mode or a conflicting one, so they wait until it has gone.
+        """
+        queue, holders = self._queues.get(key), self._holders.get(key, _NOBODY)
+        if queue is None:
+            return []
+        if len(holders) != 1:
+            return queue.blocked[:1]
+        # The only holder may wait for a stronger mode, behind waiters that wait for it
+        own = self.waiters_of(next(iter(holders))).values()
+        return queue.blocked[:1] + [waiter.key for waiter in own]
 
     def _review(self, waiter: Waiter) -> bool:
-        """Return whether a waiter has no blocker; otherwise note the key that blocks it now."""
-        found = self.blocker(waiter.key[0], waiter.modes)
+        """Return whether a waiter has no blocker; otherwise let it wait where it is blocked now."""
+        transaction = waiter.key[0]
+        if self._blocker_of(transaction, waiter.blocked_on, waiter.modes[waiter.blocked_on]):
+            return False
+        found = self.blocker(transaction, waiter.modes)
         if found is not None:
-            _remove(self._queues[waiter.blocked_on].blocked, waiter.key)
-            waiter.blocked_on = found.key
-            insort(self._queues[found.key].blocked, waiter.key)
+            self.set_back(waiter, waiter.setbacks, found.key)
         return found is None
 
     def _enqueue(self, waiter: Waiter) -> None:
         transaction, step = waiter.key
         self._waiters.setdefault(transaction, {})[step] = waiter
-        self.waiting += 1
-        for key, mode in waiter.modes.items():
+        self._claim(waiter)
+
+    def _claim(self, waiter: Waiter) -> None:
+        modes, blocked_on = waiter.modes, waiter.blocked_on
+        is_patient = waiter.setbacks < max(SETBACKS_MIN, self.waiting)
+        claims = {blocked_on: modes[blocked_on]} if is_patient else modes
+        self._claims[waiter.key] = claims
+        for key, mode in claims.items():
             queue = self._queues.get(key) or self._queues.setdefault(key, _Queue())
             steps = queue.by_mode.setdefault(mode, [])
             insort(steps, waiter.key)
             # Otherwise an older waiter for the same mode has wounded them
             if steps[0] == waiter.key:
-                self._wound_younger_holders(transaction, key, mode)
-        insort(self._queues[waiter.blocked_on].blocked, waiter.key)
+                self._wound_younger_holders(waiter.key[0], key, mode)
+        insort(self._queues[blocked_on].blocked, waiter.key)
+
+    def _unclaim(self, waiter: Waiter) -> None:
+        _remove(self._queues[waiter.blocked_on].blocked, waiter.key)
+        for key, mode in self._claims.pop(waiter.key).items():
+            queue = self._queues[key]
+            _remove(queue.by_mode[mode], waiter.key)
+            if not queue.by_mode[mode]:
+                del queue.by_mode[mode]
+            if queue.by_mode:
+                self._freed[key] = None
+            else:
+                del self._queues[key]
 
     def _wound_younger_holders(self, transaction: str, key: LockKey, mode: int) -> None:
         for holder, held in self._holders.get(key, _NOBODY).items():

@@ -146,13 +146,13 @@ class SerializableRunner(BatchRunner):
         )
 
     def _handle_all(self, works: list[Work], batch: Batch, runs: Runs) -> None:
-        """Handle the messages; waiters run as soon as their locks are free, before new steps."""
+        """Handle the messages; waiters run after the commits and rollbacks, before new steps."""
         locks, add = self.locks, self._outcomes.append
         for work in works:
+            if locks.has_freed and work.command.kind is _PREPARE:
+                self._resume_waiters(batch, runs)
             add(Outcome(work, self._handle(work, batch, runs)))
-            if locks.waiting:
-                for waiter in locks.unblocked():
-                    add(Outcome(waiter.work, self._resume(waiter, batch, runs)))
+        self._resume_waiters(batch, runs)
         batch.locks = locks.changed
         self._store.change_locks(
             {
@@ -162,13 +162,19 @@ class SerializableRunner(BatchRunner):
             }
         )
 
+    def _resume_waiters(self, batch: Batch, runs: Runs) -> None:
+        for waiter in self.locks.unblocked():
+            self._outcomes.append(Outcome(waiter.work, self._resume(waiter, batch, runs)))
+
     def _resume(self, waiter: Waiter, batch: Batch, runs: Runs) -> Reply | None:
         command: Command = waiter.work.command
         if not self.fence.admits(partition_of(command.transaction), command.epoch):
             return ledger.fenced(command)
         reply = self._handle(waiter.work, batch, runs)
         if again := self.locks.waiters_of(command.transaction).get(command.step):
+            # On the new values, it needs other keys
             again.since_ms = waiter.since_ms
+            self.locks.set_back(again, waiter.setbacks, again.blocked_on)
         else:
             self.wait_ms.observe(max(batch.now_ms - waiter.since_ms, 0))
         return reply

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import random
+from itertools import count, cycle, islice
 
 import pytest
 
 from raytx.actors.runtime import ledger, locks
-from raytx.actors.runtime.locks import EXCLUSIVE, INSERT, SHARED, LockRow, LockTable, Waiter
+from raytx.actors.runtime.locks import (
+    EXCLUSIVE,
+    INSERT,
+    SHARED,
+    Contest,
+    LockRow,
+    LockTable,
+    Waiter,
+)
 from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Kind
 
 
@@ -30,7 +39,7 @@ def wake(table: LockTable) -> list[str]:
 
 
 def in_the_way(table: LockTable, transaction: str, modes) -> tuple[set[str], set[str]]:
-    """The conflicting holders and older waiters, found by looking at all of them."""
+    """The conflicting holders and older claims, found by looking at all of them."""
     holders, waiters = set(), set()
     for key, mode in modes.items():
         held = [(one.row.transaction, one.modes[key]) for one in table.rows() if key in one.modes]
@@ -40,7 +49,7 @@ def in_the_way(table: LockTable, transaction: str, modes) -> tuple[set[str], set
                 one.key[0]
                 for one in table.waiters()
                 if one.key[0] < transaction
-                and key in one.modes
+                and key in table._claims[one.key]
                 and (one.modes[key] != mode or mode == EXCLUSIVE)
             }
     return holders - {transaction}, waiters
@@ -56,7 +65,9 @@ def check(table: LockTable, wounded: set[str]) -> None:
     expected: dict[str, bool] = {}
     for waiter in table.waiters():
         transaction = waiter.key[0]
-        holders, older = in_the_way(table, transaction, waiter.modes)
+        claims, blocked_on = table._claims[waiter.key], waiter.blocked_on
+        assert claims in (waiter.modes, {blocked_on: waiter.modes[blocked_on]})
+        holders, older = in_the_way(table, transaction, claims)
         # A step may wait a little longer where its transaction has another step here
         assert (
             holders or older or len(table.waiters_of(transaction)) > 1 or table.rows_of(transaction)
@@ -71,7 +82,8 @@ def check(table: LockTable, wounded: set[str]) -> None:
 
 
 @pytest.mark.parametrize("first_seed", range(0, 200, 50))
-def test_it_agrees_with_a_naive_table_and_always_makes_progress(first_seed: int) -> None:
+def test_it_agrees_with_a_naive_table_and_always_makes_progress(first_seed, monkeypatch) -> None:
+    monkeypatch.setattr(locks, "SETBACKS_MIN", 1)
     for seed in range(first_seed, first_seed + 50):
         rng, table, wounded = random.Random(seed), LockTable(), set()
         settled = contents(table)
@@ -99,6 +111,51 @@ def test_it_agrees_with_a_naive_table_and_always_makes_progress(first_seed: int)
             holder = table.rows()[0].row.transaction
             table.release(holder, ALL_EXECUTIONS)
             wake(table)
+
+
+def test_a_waiter_holds_up_only_those_who_want_the_key_that_blocks_it() -> None:
+    table = LockTable()
+    assert ask(table, "1", {"lamp": EXCLUSIVE})
+    assert not ask(table, "2", {"lamp": EXCLUSIVE, "desk": EXCLUSIVE})
+    assert ask(table, "3", {"desk": EXCLUSIVE})
+    assert not ask(table, "4", {"lamp": EXCLUSIVE})
+    assert table.take_wounds() == {}
+    table.release("1", ALL_EXECUTIONS)
+    assert (wake(table), table.take_wounds()) == (["4"], {"3": Contest("desk", wounds=True)})
+
+
+def test_the_oldest_waiter_goes_first_whichever_key_was_freed_first() -> None:
+    for freed in ("ab", "ba"):
+        table = LockTable()
+        for key in "ab":
+            ask(table, f"0{key}", {key: EXCLUSIVE})
+        ask(table, "2", {"a": EXCLUSIVE, "c": EXCLUSIVE})
+        ask(table, "1", {"b": EXCLUSIVE, "c": EXCLUSIVE})
+        for key in freed:
+            table.release(f"0{key}", ALL_EXECUTIONS)
+        assert wake(table) == ["1"]
+
+
+@pytest.mark.parametrize("mode", [SHARED, INSERT, EXCLUSIVE])
+@pytest.mark.parametrize(("keys", "rounds_max"), [("a", 2), ("ab", 30), ("abc", 45)])
+def test_endless_younger_steps_do_not_starve_a_writer(mode, keys, rounds_max) -> None:
+    """Each key is taken again before it is released, so that the keys are never free together."""
+    table, names = LockTable(), (f"young {number:04}" for number in count())
+    # An older waiter that is stuck elsewhere makes no difference
+    ask(table, "0 parked", {"other": EXCLUSIVE})
+    ask(table, "1 stuck", {"other": EXCLUSIVE})
+    for key in keys:
+        ask(table, next(names), {key: mode})
+    assert not ask(table, "2 writer", dict.fromkeys(keys, EXCLUSIVE))
+    for key in islice(cycle(keys), rounds_max):
+        holders = [one.row.transaction for one in table.rows() if key in one.modes]
+        if table.waiting < 6:
+            ask(table, next(names), {key: mode})
+        for holder in holders:
+            table.release(holder, ALL_EXECUTIONS)
+        if "2 writer" in wake(table):
+            return
+    pytest.fail("the writer still waits")
 
 
 def test_the_cost_of_a_step_does_not_grow_with_the_waiters_or_holders(monkeypatch) -> None:

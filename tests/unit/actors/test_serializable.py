@@ -181,6 +181,17 @@ def test_a_reader_does_not_pass_an_older_writer_but_a_holder_does(rig) -> None:
     assert rig.send(rollback(3), commit(2)) == [(3, "ack"), (2, "ack"), (4, "yes", 2)]
 
 
+def test_waiters_run_when_all_commits_of_a_batch_are_done_and_before_new_steps(rig) -> None:
+    rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"))
+    rig.send(prepare(3, "add a 1", "add b 1"), prepare(4, "add a 1"))
+    assert rig.send(prepare(0, "add b 1"), commit(1), commit(2)) == [
+        (1, "ack"),
+        (2, "ack"),
+        (3, "yes"),
+        (0, "waits", "b", 3),
+    ]
+
+
 def test_a_retry_runs_no_handler_and_gets_the_vote(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "get a"))
     again = rig.send(prepare(1, "put a 1", attempt=2), prepare(2, "get a", attempt=2))
