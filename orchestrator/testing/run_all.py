@@ -57,10 +57,12 @@ GUARANTEES = {
     "E": "no needless message or wait",
     "F": "superseded shards get no answer",
     "H": "nothing stays held",
+    "I": "transactions and snapshots are serializable",
     "K": "callers get the true outcome",
     "L": "every transaction ends",
     "M": "steps follow the ledger's table",
     "R": "stored data is right",
+    "W": "flows wake when they should, and no event is lost",
     "X": "each effect happens once",
     "bug": "no process raises",
 }

@@ -28,6 +28,10 @@ SCHEDULES = {
     "trip": ("seeded.trips:app", "trip"),
     "purchase": ("simulation.checkout:app", "buy"),
     "providers": ("simulation.shop_with_providers:app", "place_order"),
+    # Locks in opposite orders; with compensating steps and scans; as a flow with waits
+    "swap": ("simulation.exchange:app", "swap"),
+    "settle": ("simulation.exchange:app", "settle"),
+    "trade": ("simulation.exchange:app", "trade"),
 }
 Schedule = tuple[int, Options]
 

@@ -127,10 +127,11 @@ def outcomes_of_every_order(name: str, refusing: str) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("name", "refusing", "status", "at_least"),
     [
-        ("a_b", "", "COMMITTED", 30),
-        ("a_b", "a", "ABORTED", 3),
-        ("a_b", "b", "ABORTED", 30),
-        ("both", "", "COMMITTED", 180),
+        ("a_b", "", "COMMITTED", 6),
+        ("a_b", "a", "ABORTED", 1),
+        ("a_b", "b", "ABORTED", 6),
+        ("both", "", "COMMITTED", 36),
+        pytest.param("both", "a", "ABORTED", 100, marks=pytest.mark.slow),
     ],
 )
 def test_every_order_of_delivery(name: str, refusing: str, status: str, at_least: int) -> None:

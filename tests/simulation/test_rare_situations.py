@@ -176,7 +176,7 @@ def test_without_faults_no_row_of_the_catalogue_is_counted() -> None:
     ("role", "when", "what", "rows"),
     [
         ("log", "between write and sync", "", {"65"}),
-        ("shard-0", "before sending", "outcomes", {"6"}),
+        ("shard-0", "before sending", "outcomes", {"6", "8"}),
         ("shard-0", "before sending", "append", {"1"}),
         ("shard-0", "before sending", "commands", {"2"}),
         ("flights", "before the write", "", {"17"}),

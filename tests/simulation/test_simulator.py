@@ -121,8 +121,8 @@ def test_a_row_that_is_settled_during_its_inquiry_raises_no_alarm() -> None:
     )
     simulator = Simulator(Workload(shop, "place_order"))
     with patch.object(UnknownTransactions, "still_unknown", lambda *_: True):
-        assert simulator.run(26, options).violation is not None
-    assert simulator.run(26, options).violation is None
+        seed = next(seed for seed in range(500) if simulator.run(seed, options).violation)
+    assert simulator.run(seed, options).violation is None
 
 
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:

@@ -22,7 +22,8 @@ from raytx.orchestrator.core.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.core.records import AppendRequest, Decided, Ended
+from raytx.orchestrator.core.records import AppendRequest, Decided, Ended, Staged
+from raytx.orchestrator.errors import ErrorCode
 
 # Longer than any delay that gathers messages into a batch
 SILENCE_MS_MAX = 100
@@ -34,6 +35,8 @@ REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
+# What a conflict would end in; a timeout takes a silence, which is reported by itself
+_CONFLICTS = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.FINGERPRINT)
 
 Step = tuple[str, str]
 
@@ -44,14 +47,17 @@ class CalmPhase:
     Args:
         now_ms: returns the simulated time.
         report: gets the description of each needless message or wait.
+        locks: whether the app has serializable services, whose wounds are inquiries.
 
     Attributes:
         disturbed: whether something has failed after all, such as a handler; that ends the checks.
     """
 
-    def __init__(self, now_ms: Callable[[], int], report: Callable[[str], None]) -> None:
+    def __init__(
+        self, now_ms: Callable[[], int], report: Callable[[str], None], *, locks: bool = False
+    ) -> None:
         self.disturbed = False
-        self._now_ms, self._report = now_ms, report
+        self._now_ms, self._report, self._locks = now_ms, report, locks
         self._sent: Counter[Hashable] = Counter()
         self._keys: set[str] = set()
         # Requests for a key that was used before: a shard reads the results by committing again
@@ -62,6 +68,7 @@ class CalmPhase:
         # Steps that wait for their service or its provider now, and those that ever have
         self._waiting: set[Step] = set()
         self._slow: set[Step] = set()
+        self._locked_out: set[Step] = set()
         self._progress_ms = now_ms()
         # When the coordinator last asked for a command of each step
         self._queued_ms: dict[Step, int] = {}
@@ -97,7 +104,7 @@ class CalmPhase:
             self._polls += 1
             if self._polls > POLLS_PER_MESSAGE_MAX * self._messages + 1 and not self._slow:
                 self._needless(f"{self._polls} empty calls for {self._messages} messages")
-        elif method == "owner" and not self._slow:
+        elif method == "owner" and not self._slow and not self._locks:
             self._needless("a service asks for a decision although no step was slow")
         elif check := self._checks.get(method):
             self._progress(method)
@@ -105,11 +112,11 @@ class CalmPhase:
 
     def _requests(self, body: bytes) -> None:
         batch = REQUESTS.decode(body)
-        for request in (*batch.submits, *batch.cancels, *batch.lookups, *batch.acts):
+        requests: list[Any] = [*batch.submits, *batch.cancels, *batch.lookups, *batch.signals]
+        for request in requests:
             self._once(("request", request.number))
-        for keyed in (*batch.submits, *batch.cancels, *batch.lookups):
-            self._rereads += keyed.key in self._keys
-            self._keys.add(keyed.key)
+            self._rereads += request.key in self._keys
+            self._keys.add(request.key)
 
     def _outcomes(self, body: bytes) -> None:
         for outcome in OUTCOMES.decode(body).outcomes:
@@ -118,11 +125,16 @@ class CalmPhase:
 
     def _records(self, body: bytes) -> None:
         for item in APPEND.decode(body).records:
-            self._once(item.record)
-            if isinstance(item.record, Decided):
-                self._open.add(item.record.transaction)
-            elif isinstance(item.record, Ended):
-                self._open.discard(item.record.transaction)
+            record = item.record
+            self._once(repr(record))
+            if isinstance(record, Decided):
+                self._open.add(record.transaction)
+                if record.code in _CONFLICTS and not self._slow:
+                    self._needless(f"{record.transaction} is aborted with {record.code}")
+            elif isinstance(record, Ended):
+                self._open.discard(record.transaction)
+            elif isinstance(record, Staged) and record.wait is not None:
+                self.disturbed = True
 
     def _commands(self, body: bytes) -> None:
         for command in COMMANDS.decode(body).commands:
@@ -130,9 +142,13 @@ class CalmPhase:
             queued_ms = self._now_ms() - self._queued_ms.pop(step, self._now_ms())
             if queued_ms > SILENCE_MS_MAX:
                 self._needless(f"{command.kind.name} of {step} was queued for {queued_ms} ms")
+            if self._slow and step in self._locked_out:
+                # Behind a slow holder, the same attempt is repeated after each timeout
+                continue
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is Kind.COMMIT else 0
-            self._once((command.kind.name, *step, attempt), more)
+            execution = (command.execution,) if command.execution else ()
+            self._once((command.kind.name, *step, attempt, *execution), more)
 
     def _replies(self, body: bytes) -> None:
         for reply in REPLIES.decode(body).replies:
@@ -140,6 +156,9 @@ class CalmPhase:
             self._messages += 1
             if status in _FAILURES or (status is Status.NO and reply.kind is not Kind.PREPARE):
                 self.disturbed = True
+            elif reply.lock is not None:
+                # No excuse by itself: the holder's end or a wound ends this wait, without a timer
+                self._locked_out.add(step)
             elif status in (Status.NOT_YET, Status.WORKING):
                 self._waiting.add(step)
                 self._slow.add(step)

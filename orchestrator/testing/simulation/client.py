@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from raytx.actors.runtime.operation import Refused
+from raytx.orchestrator.checkers.serial_replay import QueryAnswer, TakenSnapshot
 from raytx.orchestrator.client.connection import Connection, Request
 from raytx.orchestrator.client.handle import Handle
+from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.messages import (
     ActKind,
     ActRequest,
@@ -16,15 +20,19 @@ from raytx.orchestrator.core.messages import (
     LookupRequest,
     OutcomeMessage,
     OutcomeStatus,
+    SignalRequest,
     SubmitRequest,
 )
 from raytx.orchestrator.core.records import Act, encode
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
+from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
 from raytx.orchestrator.testing.simulation.process import Ports, SimulatedProcess
-from raytx.orchestrator.testing.simulation.workload import Answer
+from raytx.orchestrator.testing.simulation.workload import Answer, Signal, Snapshot, Submit
 
 ASK_AGAIN_S = 0.7
+SNAPSHOT_TIMEOUT_S = 120.0
+_NO_ARGUMENTS = encode_plain({})
 
 
 class SimulatedClient(SimulatedProcess):
@@ -40,6 +48,8 @@ class SimulatedClient(SimulatedProcess):
         self.connection = Connection(
             self.cluster.shards,
             lambda shard: Ports(self)(shard_actor(shard), "exchange"),
+            service_port=lambda service: Ports(self)(service, "query"),
+            position_port=Ports(self)("log", "position"),
             loop=self.loop,
             name=self.name,
             waiting_max=self._waiting_max,
@@ -61,8 +71,14 @@ class SimulatedClient(SimulatedProcess):
             self.cluster.coverage.client_dying()
 
     def submit(self, saga: str, key: str, payload: bytes, deadline_ms: int) -> None:
-        self.cluster.submits[key] += 1
         self._begin(lambda number: SubmitRequest(number, key, saga, payload, deadline_ms))
+
+    def signal(self, signal: Signal) -> None:
+        self._start(self._signal(signal))
+
+    def snapshot(self, queries: Sequence[tuple[str, str]]) -> None:
+        """Ask queries without arguments, each given by its service and name."""
+        self._start(self._snapshot(queries))
 
     def cancel(self, key: str) -> None:
         self._begin(lambda number: CancelRequest(number, key))
@@ -88,6 +104,61 @@ class SimulatedClient(SimulatedProcess):
             with suppress(IndefiniteError):
                 await self.call(shard_actor(shard), method, payload)
 
+    def _start(self, caller: Coroutine[Any, Any, None]) -> None:
+        """Run a caller, for which the cluster waits before it is at rest."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self.waiting -= 1
+            task.result()
+
+        self.waiting += 1
+        self.loop.run(lambda: self.loop.create_task(caller).add_done_callback(ended))
+
+    async def _signal(self, signal: Signal) -> None:
+        code = None
+        while code is None:
+            try:
+                await self.connection.follower.signal(
+                    lambda number: SignalRequest(number, "", *signal, sender=self.name)
+                )
+                code = ""
+            except DefiniteError as error:
+                code = error.code
+            except IndefiniteError:
+                await asyncio.sleep(ASK_AGAIN_S)
+        self.cluster.note("signalled", f"{signal[:3]} {code or 'accepted'}")
+        self.cluster.signals.append((signal, code))
+
+    async def _snapshot(self, queries: Sequence[tuple[str, str]]) -> None:
+        cluster, began = self.cluster, len(self.cluster.trace)
+        asked = {".".join(one): SnapshotQuery(*one, _NO_ARGUMENTS) for one in queries}
+        try:
+            found = await self.connection.snapshot(asked, SNAPSHOT_TIMEOUT_S)
+        except IndefiniteError as error:
+            # Faults last a few seconds, so there was time for many undisturbed attempts
+            cluster.violation("L", f"a snapshot fails after the last fault: {error}")
+        answers = [
+            QueryAnswer(*query, {}, None, answer.code)
+            if isinstance(answer, Refused)
+            else QueryAnswer(*query, {}, answer)
+            for query, answer in zip(queries, found.values(), strict=True)
+        ]
+        cluster.note("snapshot", f"at position {found.position}")
+        taken = TakenSnapshot(found.position, answers)
+        cluster.snapshots.append(Snapshot(began, len(cluster.trace), taken))
+
+    async def _follow(self, handle: Handle) -> None:
+        """Use the handle's other methods, whose answers must be true when they arrive."""
+        cluster = self.cluster
+        with suppress(RaytxError):
+            transaction = await handle.accepted()
+            begun = cluster.stores.read_log().transactions.get(transaction)
+            if begun is None and transaction not in cluster.decisions:
+                cluster.violation("K", f"{transaction} is reported as accepted, but is not durable")
+            await handle.waiting()
+            await handle.applied()
+            cluster.check_applied(transaction)
+
     def _begin(self, make: Callable[[int], Request]) -> None:
         self.waiting += 1
         if self.cluster.calm is not None:
@@ -95,8 +166,19 @@ class SimulatedClient(SimulatedProcess):
         self.loop.run(self._ask, make)
 
     def _ask(self, make: Callable[[int], Request]) -> None:
-        wait_ms = self.cluster.options.wait_ms
+        cluster, request = self.cluster, make(0)
+        if isinstance(request, SubmitRequest):
+            cluster.submits.append(
+                Submit(request.key, request.saga, request.input, len(cluster.trace))
+            )
+        wait_ms = cluster.options.wait_ms
         handle = self.connection.request("", make, lambda handle: handle, wait_ms=wait_ms)
+        if (
+            isinstance(request, SubmitRequest)
+            and cluster.calm is None
+            and cluster.rng.hits("follow", cluster.options.lookup / 2)
+        ):
+            self._start(self._follow(handle))
         # On the loop, since a handle swallows the errors of its callbacks
         handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
 
@@ -106,14 +188,14 @@ class SimulatedClient(SimulatedProcess):
         try:
             message = _as_message(handle)
         except IndefiniteError:
-            self.cluster.submits[getattr(request, "key", "")] += 1
             self.loop.call_later(ASK_AGAIN_S, self._ask, make)
             return
         self.waiting -= 1
         if self.cluster.calm is not None:
             self.cluster.calm.answered()
         if isinstance(request, SubmitRequest):
-            self.cluster.record_answer(Answer(request.key, request.input, message, cancel=False))
+            ended = len(self.cluster.trace)
+            self.cluster.record_answer(Answer(request.key, request.input, message, False, ended))
         elif isinstance(request, CancelRequest | LookupRequest):
             self.cluster.record_answer(Answer(request.key, b"", message, cancel=True))
 
@@ -135,4 +217,5 @@ def _as_message(handle: Handle) -> OutcomeMessage:
         told.message,
         told.service,
         told.step,
+        value=told.encoded_value,
     )

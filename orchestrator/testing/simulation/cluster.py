@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Callable
 from typing import Any
 
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -28,6 +30,25 @@ class SimulatedCluster(Network):
         """The process of the transaction log, a `SimulatedLog`; None while there is none."""
         return self.roles.get("log")
 
+    def plan(self, after_ms: int, action: Callable[[], None]) -> None:
+        """Schedule an action of a caller, whose process may have to be started first."""
+        self.planned += 1
+
+        def act() -> None:
+            if self.client is None:
+                self.after(100, None, act)
+                return
+            self.planned -= 1
+            self.run_as(self.client, action)
+
+        self.after(after_ms, None, act)
+
+    def skip_to(self, wall_ms: int) -> None:
+        """Let days pass at once: only the wall clock, by which flows sleep, moves forward."""
+        if wall_ms > self.wall_ms:
+            self.note("clock", f"skips {wall_ms - self.wall_ms} ms")
+            self.jumped_ms += wall_ms - self.wall_ms
+
     def served_log(self) -> LogContents | None:
         log = self.log
         return log.contents if log is not None and log.serving else None
@@ -44,8 +65,10 @@ class SimulatedCluster(Network):
 
     def stop(self) -> None:
         """Stop all processes, dead ones included; the stores can still be read."""
-        for process in self._all_processes:
-            process.stop()
+        # A killed process may have coroutines that it will never await
+        with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+            for process in self._all_processes:
+                process.stop()
 
     def dismantle(self) -> None:
         """Remove all references between the parts, which the garbage collector finds slowly."""

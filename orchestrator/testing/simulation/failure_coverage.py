@@ -130,6 +130,8 @@ class FailureCoverage:
             )
             if entry is not None and not entry.ended_ms:
                 self.marks.fire("8")
+                if record.transaction not in answered:
+                    self.marks.fire("6")
 
     def service_dying(self, commands: Collection[Command], when: str) -> None:
         if not commands or when not in (Point.WRITE, Point.SYNC, Point.SYNCED):

@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass, replace
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096
+# How many different sample inputs the schedules with contention begin with
+EXAMPLES = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +58,14 @@ class Options:
         lookup: probability that callers ask for the outcome of a transaction by its key.
         reloads: how often the deployment is drained and restarted while its client lives on.
         calm: transactions that run after all faults have ended; they must need no retry or timeout.
+        apply_wait_ms: how long an outcome waits for the services to apply it.
+        first_example: the number of the first transaction's sample input.
+        mix: probability that a transaction is of any of the app's sagas, not the one under test.
+        snapshots: how many are taken, at random times.
+        signal: probability that somebody reacts to a flow's wait, with events or a cancel.
+        skips: how often the wall clock skips to the next timeout of a flow while faults happen.
+        linger_ms: how long flows sleep before the clock skips to their timeouts after the faults.
+        bad_release: "changed" or "missing": for a while, the flows' code is another, or gone.
     """
 
     shards: int = 1
@@ -98,10 +108,20 @@ class Options:
     lookup: float = 0.0
     reloads: int = 0
     calm: int = 0
+    apply_wait_ms: int = 1_000
+    first_example: int = 0
+    mix: float = 0.0
+    snapshots: int = 0
+    signal: float = 0.0
+    skips: int = 0
+    linger_ms: int = 0
+    bad_release: str = ""
 
     def __str__(self) -> str:
         base = asdict(Options())
-        changed = [f"{name}={value}" for name, value in asdict(self).items() if value != base[name]]
+        changed = [
+            f"{name}={value!r}" for name, value in asdict(self).items() if value != base[name]
+        ]
         return " ".join(changed) or "no faults"
 
 
@@ -176,8 +196,36 @@ def draw(rng: SeededRandom) -> Options:
         lookup=maybe("lookup", 0.1, 1.0),
         reloads=int(maybe("reloads", 0.06, 1)),
         calm=int(maybe("calm", 0.08, 1, 2, 4)),
+        apply_wait_ms=number("apply_wait", 1_000, 1_000, 1_000, 0, 20),
     )
     if maybe("overload", 0.05, 1):
         wait_ms = number("wait", 0, 0, 300, 5_000)
         drawn = replace(drawn, transactions=3, open_max=1, wait_ms=wait_ms, calm=0)
     return drawn if any(getattr(drawn, name) for name in _FAULTS) else replace(drawn, kills=1)
+
+
+def with_contention(options: Options, rng: SeededRandom) -> Options:
+    """Add several transactions at once, as locks and flows need them, and snapshots."""
+    return replace(
+        options,
+        transactions=rng.pick("contenders", (2, 2, 3, 3, 4, 6)),
+        spread_ms=rng.pick("contended for", (0, 0, 10, 200, 2_000)),
+        deadline_ms=rng.pick("patient", (0, options.deadline_ms)),
+        first_example=rng.between("first example", 0, EXAMPLES),
+        mix=rng.pick("mixed", (0.0, 0.5)),
+        snapshots=rng.pick("snapshots", (0, 0, 2, 5)),
+        # A quarter of the slots is the quota for flows that have woken
+        open_max=options.open_max if options.open_max == OPEN_MAX else rng.pick("slots", (1, 4)),
+        calm=options.calm and options.calm + 2,
+    )
+
+
+def with_waits(options: Options, rng: SeededRandom) -> Options:
+    """Add events, days that pass, and releases that change a sleeper's code."""
+    return replace(
+        options,
+        signal=rng.pick("signals", (0.0, 0.6, 1.0, 1.0)),
+        skips=rng.pick("skips", (0, 0, 1, 3)),
+        linger_ms=rng.pick("linger", (*(0,) * 9, 15_000)),
+        bad_release=rng.pick("release", (*("",) * 8, "changed", "missing")),
+    )

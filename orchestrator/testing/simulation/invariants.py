@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.admin.audit_rules import Found, Plan, judge, judge_unknown
+from raytx.orchestrator.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.messages import OutcomeStatus
-from raytx.orchestrator.core.records import Decision, State
-from raytx.orchestrator.core.saga import Context, decode_plain, encode_plain
+from raytx.orchestrator.core.records import Decision, LoggedStep, State
+from raytx.orchestrator.core.saga import Context, Step, decode_plain, encode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.testing.simulation.isolation import anomalies, differences_from_serial_run
+from raytx.orchestrator.testing.simulation.waits import wrong_events
+from raytx.orchestrator.testing.simulation.workload import flows_of
 from raytx.orchestrator.values.codec import to_plain
 
 if TYPE_CHECKING:
@@ -23,6 +27,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.testing.simulation.workload import Answer
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
+# Until its decision, a locking step has a lock row instead
+_FIRST_LOCKING = frozenset({"COMMITTED", "ROLLED_BACK"})
 _NEXT = {
     ("PREPARED", "COMMITTED"),
     ("PREPARED", "ROLLED_BACK"),
@@ -30,7 +36,6 @@ _NEXT = {
     ("ASKED", "REFUSED"),
     ("ASKED", "ROLLED_BACK"),
 }
-_SETTLED = {Decision.COMMIT: {"COMMITTED", "DONE"}, Decision.ABORT: {"REFUSED", "ROLLED_BACK"}}
 # The guarantee's letter, and what is wrong.
 Finding = tuple[str, str]
 # By service, every state of every step in the order of writing.
@@ -54,6 +59,9 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from _answers(cluster, log)
         yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
+        yield from _needless_aborts(cluster)
+        if cluster.app.serializable or flows_of(cluster.app):
+            yield from _isolation_and_waits(cluster, log, readers)
         yield from (("H", text) for text in cluster.outside.left(readers, log.watermark_ms))
         yield from (("H", text) for text in cluster.outside.wrong_holds(cluster.decisions))
     finally:
@@ -65,10 +73,14 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
     """M, X: every step follows the ledger's table, and takes each transition once."""
     for name, history in histories.items():
         now: dict[tuple[str, str], str] = {}
+        first = _FIRST_LOCKING if name in cluster.app.serializable else _FIRST
         for row in history:
             key = (row.transaction, row.step)
             before = now.get(key)
-            legal = row.state in _FIRST if before is None else (before, row.state) in _NEXT
+            if before == "REFUSED" and _has_slept(cluster, row.transaction):
+                # The refusal may have been purged meanwhile; the log has it
+                before = None
+            legal = row.state in first if before is None else (before, row.state) in _NEXT
             if not legal:
                 yield "M", f"{name}: {row.transaction} {row.step} went from {before} to {row.state}"
             if before is None and row.state == "ROLLED_BACK":
@@ -76,74 +88,87 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
             now[key] = row.state
 
 
+def _has_slept(cluster: SimulatedCluster, transaction: str) -> bool:
+    stored = cluster.ended.get(transaction)
+    return bool(stored and stored.flow and stored.flow.wakes)
+
+
 def _atomicity(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """A, D, H: rows and decisions agree, and nothing is held without need."""
-    plans = {key: Plan(saga.name, saga.steps) for key, saga in cluster.sagas.items()}
+    """A, D, H: rows and decisions agree, and no hold or lock remains."""
     oldest = oldest_id(log.watermark_ms)
     rows: dict[str, list[Found]] = {}
     for name, reader in readers.items():
-        for row in reader.states():
-            rows.setdefault(row.transaction, []).append(Found(name, row))
+        for found in rows_of(name, reader):
+            rows.setdefault(found.row.transaction, []).append(found)
     for txn, stored in log.transactions.items():
-        plan = plans.get((stored.begun.saga, stored.begun.version))
-        verdict = judge(
-            txn,
-            stored.state,
-            plan,
-            rows.pop(txn, []),
-            earlier=partial(_same, stored.state),
-            purged=txn < oldest,
-            resolved={one.step for one in stored.resolved},
-        )
-        yield from (("A", violation.text) for violation in verdict.violations)
+        yield from _judge(cluster, stored, rows.pop(txn, []), purged=txn < oldest)
         if stored.state not in (State.COMMITTED, State.ABORTED):
             yield "L", f"{txn} is {stored.state.name} at rest"
-    for txn, found in rows.items():
-        yield from (
-            ("H", violation.text) for violation in judge_unknown(txn, found, purged=txn < oldest)
-        )
+    for txn, unknown in rows.items():
+        yield from (("H", one.text) for one in judge_unknown(txn, unknown, purged=txn < oldest))
 
 
-def _same(state: State) -> State:
-    return state
+def _judge(
+    cluster: SimulatedCluster, stored: StoredTransaction, rows: list[Found], *, purged: bool
+) -> Iterator[Finding]:
+    verdict = judge(
+        stored.begun.transaction,
+        stored.state,
+        plan_of(cluster.app, stored),
+        rows,
+        earlier=lambda: stored.state,
+        purged=purged,
+        resolved={one.step for one in stored.resolved},
+        execution=stored.decided.execution if stored.decided else 0,
+    )
+    yield from (("A", f"{one.transaction}: {one.text}") for one in verdict.violations)
 
 
 def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -> Iterator[Finding]:
-    """A, H: purged transactions had ended as decided, and nothing was purged before its end."""
+    """A, H: old transactions had ended as decided, by the last state of each purged row."""
     oldest = oldest_id(log.watermark_ms)
     last: dict[str, dict[tuple[str, str], Found]] = {
-        txn: {} for txn in log.transactions if txn < oldest
+        txn: {} for txn in cluster.ended if txn < oldest
     }
     for name, history in histories.items():
         for row in history:
             if row.transaction < oldest:
                 last.setdefault(row.transaction, {})[name, row.step] = Found(name, row)
     for txn, found in last.items():
-        if txn in log.transactions:
-            stored = log.transactions[txn]
-            saga = cluster.sagas.get((stored.begun.saga, stored.begun.version))
-            plan = Plan(saga.name, saga.steps) if saga else None
-            verdict = judge(
-                txn,
-                stored.state,
-                plan,
-                list(found.values()),
-                earlier=partial(_same, stored.state),
-                purged=False,
-                resolved={one.step for one in stored.resolved},
-            )
-            yield from (
-                ("A", f"before the purge: {violation.text}") for violation in verdict.violations
-            )
-        elif txn in cluster.decisions:
-            settled = _SETTLED[cluster.decisions[txn].decision]
-            wrong = [row for _, row in found.values() if row.state not in settled]
-            yield from (
-                ("A", f"{txn} was forgotten when its step {row.step!r} was {row.state}")
-                for row in wrong
-            )
+        stored = log.transactions.get(txn) or cluster.ended.get(txn)
+        if stored is None:
+            yield "A", f"{txn} was forgotten before its end"
+        else:
+            yield from _judge(cluster, stored, list(found.values()), purged=False)
+
+
+def _isolation_and_waits(
+    cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
+) -> Iterator[Finding]:
+    """I, W: transactions and snapshots are strictly serializable, and no event is lost."""
+    records = cluster.stores.read_records()
+    yield from (("W", text) for text in wrong_events(records, cluster.signals))
+    # A replay needs the whole history, and a database no longer has what was purged
+    if len(records) == log.meta["last_record"]:
+        states = {
+            name: cluster.stores.read_state(name) for name in sorted(cluster.app.serializable)
+        }
+        found = chain(
+            differences_from_serial_run(cluster, records, readers, states),
+            anomalies(cluster, records, states, log.transactions),
+        )
+        yield from (("I", text) for text in found)
+
+
+def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
+    """L: codes that only a mistake of the protocol gives to an open transaction."""
+    for txn, decided in cluster.decisions.items():
+        if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
+            decided.code == ErrorCode.REPLAY and not cluster.options.bad_release
+        ):
+            yield "L", f"{txn} was aborted with {decided.code}: {decided.message}"
 
 
 def _services(readers: Mapping[str, LedgerReader]) -> Iterator[Finding]:
@@ -181,7 +206,8 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
     )
     for key, times in rejected.items():
         stored = log.by_key(key)
-        if times == cluster.submits[key] and stored and stored.state is State.COMMITTED:
+        submits = sum(one.key == key for one in cluster.submits)
+        if times == submits and stored and stored.state is State.COMMITTED:
             yield "K", f"{key} got a definite error, but {stored.begun.transaction} committed"
 
 
@@ -205,7 +231,7 @@ def _contents(
             yield from _results(cluster, entry, answer, readers)
             committed.add(outcome.transaction)
     for transaction in committed:
-        if log.transactions[transaction].recoveries:
+        if log.transactions[transaction].recoveries and not log.transactions[transaction].flow:
             yield from _requests(cluster, log.transactions[transaction].begun, readers)
 
 
@@ -216,7 +242,13 @@ def _results(
     readers: Mapping[str, LedgerReader],
 ) -> Iterator[Finding]:
     results = {result.step: decode_plain(result.result) for result in answer.outcome.results}
-    for step in _saga(cluster, entry.begun).prepares:
+    steps: Sequence[Step | LoggedStep] = _saga(cluster, entry.begun).prepares
+    if entry.flow and entry.decided and entry.decided.flow:
+        if answer.outcome.value != entry.decided.flow.value:
+            yield "K", f"{answer.key} got another value than its flow has returned"
+        logged = chain(*(stage.steps for stage in entry.flow.stages), entry.decided.flow.locking)
+        steps = [step for step in logged if step.name in (entry.decided.commits or ())]
+    for step in steps:
         if step.name not in results and (entry.begun.transaction, step.name) in cluster.parked:
             # A caller does not wait for a parked step.
             continue

@@ -64,7 +64,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         superseded = self.cluster.log_epoch != self._store.tables.epoch
         log = self.cluster.stores.read_log() if superseded else self.contents
         found = [*map(log.by_key, request.keys), *map(log.transactions.get, request.transactions)]
-        stored = [one for one in found if one is not None]
+        stamp = log.meta["last_record"]
+        stored = [msgspec.structs.replace(one, stamp=stamp) for one in found if one is not None]
         self._note_decisions(stored)
         return stored
 
@@ -132,3 +133,5 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         for stored in transactions:
             if stored.decided is not None:
                 self.cluster.decided(stored.begun.transaction, stored.decided)
+            if stored.ended_ms:
+                self.cluster.ended[stored.begun.transaction] = stored

@@ -6,7 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.messages import ActKind
-from raytx.orchestrator.core.records import Act, AppendStatus, Parked, Resolved
+from raytx.orchestrator.core.records import Act, AppendStatus, LoggedStep, Parked, Resolved
+from raytx.orchestrator.core.saga import Step
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -45,7 +46,7 @@ class Operator:
             is_wait = isinstance(record, Parked) and record.is_wait
             if result.status is not AppendStatus.STORED or is_wait:
                 continue
-            repeated = record in self._stored_parked
+            repeated = isinstance(record, Parked) and record in self._stored_parked
             if isinstance(record, Parked) and record.code:
                 self._stored_parked.add(record)
             if isinstance(record, Resolved):
@@ -100,15 +101,20 @@ class Operator:
             "kind of act",
             (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE),
         )
-        begun = [
-            one.begun
+        stored = [
+            one
             for one in log.contents.transactions.values()
             if (one.begun.saga, one.begun.version) in cluster.sagas
         ]
-        if not begun:
+        if not stored:
             return
-        chosen = cluster.rng.pick("acted on", begun)
-        step = cluster.rng.pick("acted on", cluster.sagas[chosen.saga, chosen.version].steps)
+        target = cluster.rng.pick("acted on", stored)
+        chosen, stages = target.begun, target.flow.stages if target.flow else []
+        steps: list[Step | LoggedStep] = [*cluster.sagas[chosen.saga, chosen.version].steps]
+        steps += [step for stage in stages for step in stage.steps]
+        step = cluster.rng.pick(
+            "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, "")]
+        )
         if kind is not ActKind.PAUSE:
             self._ask(kind, chosen.transaction, step.name)
             return

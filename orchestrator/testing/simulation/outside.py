@@ -193,7 +193,9 @@ class Outside:
         """Yield what the books of fake providers have at rest that disagrees with a decision."""
         for service, books in self.books.items():
             for name, hold in books.holds.items():
-                decision = decisions[hold.transaction].decision
+                decided = decisions[hold.transaction]
+                is_abandoned = decided.commits is not None and hold.step not in decided.commits
+                decision = Decision.ABORT if is_abandoned else decided.decision
                 if hold.state is HoldState.IGNORED and decision is not Decision.COMMIT:
                     continue
                 due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED

@@ -26,7 +26,7 @@ from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.storage import InitialState
-from raytx.orchestrator.testing.simulation.workload import with_few_attempts
+from raytx.orchestrator.testing.simulation.workload import released, with_few_attempts
 from raytx.orchestrator.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 
@@ -361,6 +361,20 @@ class Network(World):
         self._crashed_when = when
         raise Crashed
 
+    def check_applied(self, transaction: str) -> None:
+        """Check that every ledger has a transaction that is reported as applied."""
+        decided = self.decisions[transaction]
+        states = self.stores.states_of(transaction)
+        wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
+        # Only a journal still has the rows that were purged
+        if self.stores.log_journal is not None:
+            steps = decided.commits or [one.partition("@")[0] for one in decided.outline.split()]
+            wrong |= {
+                step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
+            }
+        if wrong:
+            self.violation("K", f"{transaction} is reported as applied, but ledgers have {wrong}")
+
     def is_zombie(self, name: str) -> bool:
         process = self.processes.get(name)
         return process is not None and self.roles.get(process.role) is not process
@@ -418,11 +432,12 @@ class SimulatedProcess(Process):
     def settings(self) -> bytes:
         options = self.cluster.options
         return _settings(
-            options.in_doubt_after_ms,
-            max(options.retention_ms, RETENTION_MS_MIN),
-            options.breaker_failures,
-            options.open_max,
             tuple(self.cluster.service_faults.items()),
+            in_doubt_after_ms=options.in_doubt_after_ms,
+            retention_ms=max(options.retention_ms, RETENTION_MS_MIN),
+            breaker_failures=options.breaker_failures,
+            open_transactions_max=options.open_max,
+            apply_wait_ms=options.apply_wait_ms,
         )
 
     async def call(self, role: str, method: str, payload: Any) -> bytes:
@@ -494,7 +509,8 @@ class SimulatedProcess(Process):
         return f"{self.name}#{number}" if number else self.name
 
     def load_app(self, _path: str) -> App:
-        return with_few_attempts(self.cluster.app, self.cluster.options.attempts_max)
+        app = with_few_attempts(self.cluster.app, self.cluster.options.attempts_max)
+        return released(app, self.cluster.bad_release)
 
     def is_shared(self, _data: str) -> bool:
         return False
@@ -606,22 +622,13 @@ def _request_name(call: Call, payload: Any) -> str:
     return "commands" if COMMANDS.decode(payload).commands else "poll"
 
 
-@lru_cache(maxsize=256)
-def _settings(
-    in_doubt_after_ms: int,
-    retention_ms: int,
-    breaker_failures: int,
-    open_max: int,
-    faults: tuple[tuple[str, FaultSettings], ...],
-) -> bytes:
+@lru_cache(maxsize=1_024)
+def _settings(faults: tuple[tuple[str, FaultSettings], ...], **values: int) -> bytes:
     return make_settings(
-        in_doubt_after_ms=in_doubt_after_ms,
-        retention_ms=retention_ms,
-        breaker_failures=breaker_failures,
-        open_transactions_max=open_max,
         breaker_silent_ms=BREAKER_SILENT_MS,
         quarantine_after=1_000,
         log_level=LogLevel.OFF,
         metrics_ms=0,
         faults=dict(faults),
+        **values,
     ).pack()

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import hashlib
 import marshal
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.messages import OutcomeStatus
+from raytx.orchestrator.core.records import StoredTransaction
+from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
-from raytx.orchestrator.testing.simulation.fault_options import Options, draw
+from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.invariants import findings
 from raytx.orchestrator.testing.simulation.operator import LATER_MS, Operator
 from raytx.orchestrator.testing.simulation.process import RESTART_MS
 from raytx.orchestrator.testing.simulation.seeded_random import Draw, SeededRandom
+from raytx.orchestrator.testing.simulation.shard import SimulatedShard
+from raytx.orchestrator.testing.simulation.waits import EventSender
+from raytx.orchestrator.testing.simulation.workload import flows_of, snapshot_queries
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
 if TYPE_CHECKING:
@@ -76,7 +82,7 @@ def run_schedule(
     without: Collection[Draw] = (),
 ) -> Run:
     rng = SeededRandom(seed, without)
-    options = options or draw(rng)
+    options = options or workload.draw(rng)
     cluster = SimulatedCluster(initial, options, rng)
     violation = None
     try:
@@ -109,6 +115,8 @@ def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
     _plan_faults(cluster)
     operator = Operator(cluster)
     operator.plan()
+    if cluster.options.signal:
+        EventSender(cluster)
     cluster.run_until(BOOT_MS + cluster.options.phase_ms)
     heal(cluster)
     operator.resume_all()
@@ -125,6 +133,10 @@ def heal(cluster: SimulatedCluster) -> None:
         cluster.stores.make_room(role)
     for process in list(cluster.processes.values()):
         cluster.thaw(process)
+    if cluster.bad_release:
+        cluster.bad_release = ""
+        _deployment(cluster, spared="client")
+        cluster.plan(0, partial(_follow, cluster))
 
 
 def settle(cluster: SimulatedCluster, limit_ms: int = HEAL_MS) -> None:
@@ -133,8 +145,13 @@ def settle(cluster: SimulatedCluster, limit_ms: int = HEAL_MS) -> None:
     Raises:
         ViolationError: something did not end, or is wrong.
     """
-    end_ms = cluster.now_ms + limit_ms
+    end_ms, asleep_ms = cluster.now_ms + limit_ms, 0
     while not at_rest(cluster):
+        asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
+        if asleep_ms > SLICE_MS + cluster.options.linger_ms:
+            _check_asleep(cluster)
+            _skip(cluster)
+            end_ms, asleep_ms = end_ms + asleep_ms, 0
         if cluster.now_ms >= end_ms:
             cluster.violation(
                 "L", f"not at rest {limit_ms} ms after the last fault: {_unfinished(cluster)}"
@@ -149,10 +166,53 @@ def at_rest(cluster: SimulatedCluster) -> bool:
     log, client = cluster.log, cluster.client
     if log is None or not log.serving or client is None or client.waiting or cluster.planned:
         return False
+    return not _held(cluster) and not _locks(cluster)
+
+
+def _held(cluster: SimulatedCluster) -> list[StoredTransaction]:
     # Where two processes of the log are alive, the older one may have opened the file last. The
     # other one learns what it has stored only when it writes.
-    contents = cluster.stores.read_log() if "log" in cluster.zombies else log.contents
-    return not contents.held()
+    contents = None if "log" in cluster.zombies else cluster.served_log()
+    return list((contents or cluster.stores.read_log()).held().values())
+
+
+def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
+    """A late prepare can leave a lock row after its transaction's end, until an inquiry."""
+    found = []
+    for name in sorted(cluster.app.serializable):
+        with closing(cluster.stores.read_service(name)) as reader:
+            found += [(name, one.row.transaction, one.row.step) for one in reader.locks()]
+    return found
+
+
+def _wakes_ms(held: Iterable[StoredTransaction]) -> list[int]:
+    """When each transaction is due; 0 for one that does not sleep."""
+    return [(one.flow.wake_ms or 0) if one.flow else 0 for one in held]
+
+
+def _only_sleepers(cluster: SimulatedCluster) -> bool:
+    if cluster.planned or not flows_of(cluster.app):
+        return False
+    return min(_wakes_ms(_held(cluster)), default=0) > cluster.wall_ms
+
+
+def _check_asleep(cluster: SimulatedCluster) -> None:
+    """Before their timeouts hide it: the sleepers have no reason to wake, and take no memory."""
+    shards = [one for one in cluster.roles.values() if isinstance(one, SimulatedShard)]
+    in_memory = {txn.id for shard in shards for txn in shard.open}
+    for stored in _held(cluster):
+        txn, flow = stored.begun.transaction, stored.flow
+        assert flow is not None
+        assert flow.wait is not None
+        if stored.decided or flow.event(flow.wait.event, flow.wait.item):
+            cluster.violation("W", f"{txn} has its event or was cancelled, but is not due")
+        if cluster.options.linger_ms > cluster.options.late_ms and txn in in_memory:
+            cluster.violation("W", f"{txn} sleeps, but its shard still holds it")
+
+
+def _skip(cluster: SimulatedCluster) -> None:
+    later = [wake_ms for wake_ms in _wakes_ms(_held(cluster)) if wake_ms > cluster.wall_ms]
+    cluster.skip_to(min(later, default=0))
 
 
 def _unfinished(cluster: SimulatedCluster) -> str:
@@ -160,7 +220,8 @@ def _unfinished(cluster: SimulatedCluster) -> str:
     if log is None or not log.serving:
         return "the log does not serve"
     open_ = [f"{t} {[one.step for one in e.parked]}" for t, e in log.contents.held().items()]
-    return f"open: {open_}; callers waiting: {bool(cluster.client and cluster.client.waiting)}"
+    waiting = bool(cluster.client and cluster.client.waiting)
+    return f"open: {open_}; locks: {_locks(cluster)}; callers waiting: {waiting}"
 
 
 def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
@@ -180,7 +241,11 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) ->
     idle_ms = options.late_ms + IDLE_MS + (2 * LATER_MS if options.acts else 0)
     cluster.run_until(cluster.now_ms + idle_ms)
     cluster.note("calm", f"{options.calm} transactions")
-    cluster.calm = CalmPhase(lambda: cluster.now_ms, partial(cluster.violation, "E"))
+    cluster.calm = CalmPhase(
+        lambda: cluster.now_ms,
+        partial(cluster.violation, "E"),
+        locks=bool(cluster.app.serializable),
+    )
     # The first key has been used before
     for number in (0, *range(options.transactions, options.transactions + options.calm)):
         at_ms = cluster.rng.between("calm", 0, CALM_SPREAD_MS)
@@ -193,9 +258,18 @@ def _plan_load(cluster: SimulatedCluster, workload: Workload, seed: int) -> None
     for number in range(options.transactions):
         at_ms = rng.between("load", 0, options.spread_ms)
         _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
+    for _ in range(options.snapshots if snapshot_queries(cluster.app) else 0):
+        at_ms = rng.between(
+            "snapshot", 0, rng.pick("snapshot", (60, options.spread_ms + 60, options.phase_ms))
+        )
+        cluster.plan(at_ms, partial(_take_snapshot, cluster))
     if options.driver_dies:
         at_ms = rng.between("driver", 0, options.phase_ms)
-        _plan(cluster, at_ms, lambda: _driver_dies(cluster, workload, seed))
+        cluster.plan(at_ms, lambda: _driver_dies(cluster, workload, seed))
+
+
+def _take_snapshot(cluster: SimulatedCluster) -> None:
+    cluster.client.snapshot(snapshot_queries(cluster.app))
 
 
 def _plan_key(
@@ -203,44 +277,27 @@ def _plan_key(
 ) -> None:
     """Schedule a submit, and the requests of other callers with the same key."""
     rng, options = cluster.rng, cluster.options
-    _plan(cluster, at_ms, _submit(cluster, workload, key, number))
+    saga = workload.draw_saga(rng, options.mix)
+    cluster.plan(at_ms, _submit(cluster, workload, saga, key, number))
     if rng.hits("repeat", options.repeat):
         for _ in range(rng.between("repeats", 1, 4)):
             other = number + 1 if rng.hits("other payload", options.other_payload) else number
             later_ms = at_ms + rng.between("repeated", 0, 1_500)
-            _plan(cluster, later_ms, _submit(cluster, workload, key, other))
+            cluster.plan(later_ms, _submit(cluster, workload, saga, key, other))
     if rng.hits("cancel", options.cancel):
         later_ms = max(at_ms + rng.between("cancelled", -5, 600), 0)
-        _plan(cluster, later_ms, lambda: cluster.client.cancel(key))
+        cluster.plan(later_ms, lambda: cluster.client.cancel(key))
     if rng.hits("lookup", options.lookup):
         later_ms = at_ms + rng.pick("looked up", (0, 5, 300, 1_500))
         for _ in range(rng.between("lookups", 1, 2)):
-            _plan(cluster, later_ms, lambda: cluster.client.look_up(key))
+            cluster.plan(later_ms, lambda: cluster.client.look_up(key))
 
 
 def _submit(
-    cluster: SimulatedCluster, workload: Workload, key: str, number: int
+    cluster: SimulatedCluster, workload: Workload, saga: Saga, key: str, number: int
 ) -> Callable[[], None]:
-    def submit() -> None:
-        cluster.client.submit(
-            workload.saga.name, key, workload.payload(number), cluster.options.deadline_ms
-        )
-
-    return submit
-
-
-def _plan(cluster: SimulatedCluster, at_ms: int, action: Callable[[], None]) -> None:
-    """Schedule an action of a caller, whose process may have to be started first."""
-    cluster.planned += 1
-
-    def act() -> None:
-        if cluster.client is None:
-            cluster.after(100, None, act)
-            return
-        cluster.planned -= 1
-        cluster.run_as(cluster.client, action)
-
-    cluster.after(at_ms, None, act)
+    payload = workload.payload(cluster.options.first_example + number, saga)
+    return lambda: cluster.client.submit(saga.name, key, payload, cluster.options.deadline_ms)
 
 
 def _driver_dies(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
@@ -250,7 +307,9 @@ def _driver_dies(cluster: SimulatedCluster, workload: Workload, seed: int) -> No
     cluster.crash(cluster.client)
     for number in range(cluster.options.transactions):
         if cluster.rng.between("again", 0, 1):
-            _plan(cluster, 1_000, _submit(cluster, workload, f"{seed}-{number}", number))
+            cluster.plan(
+                1_000, _submit(cluster, workload, workload.saga, f"{seed}-{number}", number)
+            )
 
 
 def _plan_faults(cluster: SimulatedCluster) -> None:
@@ -262,6 +321,8 @@ def _plan_faults(cluster: SimulatedCluster) -> None:
         ("cut", options.cuts, _cut),
         ("deployment", options.deployments, _deployment),
         ("reload", options.reloads, _reload),
+        ("skip", options.skips, _skip),
+        ("release", int(bool(options.bad_release)), _release),
         ("full", int(options.disk_full_ms > 0), _full),
         ("clock", int(options.clock_jump_ms > 0), _clock),
     ):
@@ -342,19 +403,28 @@ def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
 def _reload(cluster: SimulatedCluster) -> None:
     """Drain for a while, then restart the deployment under a client that follows it."""
 
-    def follow() -> None:
-        cluster.client.follow()
-
     def restart() -> None:
         cluster.planned -= 1
         _deployment(cluster, spared="client")
-        _plan(cluster, cluster.rng.between("follow", *RESTART_MS), follow)
+        cluster.plan(cluster.rng.between("follow", *RESTART_MS), partial(_follow, cluster))
 
     drain_ms = cluster.rng.pick("drain", (1, 50, 1_000))
     cluster.note("reload", f"drains for {drain_ms} ms")
-    _plan(cluster, 0, lambda: cluster.client.drain(drain_ms))
+    cluster.plan(0, lambda: cluster.client.drain(drain_ms))
     cluster.planned += 1
     cluster.after(drain_ms, None, restart)
+
+
+def _follow(cluster: SimulatedCluster) -> None:
+    cluster.client.follow()
+
+
+def _release(cluster: SimulatedCluster) -> None:
+    """Deploy a release that breaks the flows, and let a sleeper meet it; `heal` takes it back."""
+    cluster.bad_release = cluster.options.bad_release
+    cluster.note("release", f"flows {cluster.bad_release}")
+    _reload(cluster)
+    cluster.after(RESTART_MS[1], None, partial(_while_faulty, _skip, cluster))
 
 
 def _full(cluster: SimulatedCluster) -> None:

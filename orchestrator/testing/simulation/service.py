@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
 
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.async_calls import (
@@ -19,11 +22,12 @@ from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.local import operations_of, runner_of
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.records import Decision
+from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
+from raytx.orchestrator.core.records import Decided, Decision
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
@@ -44,15 +48,13 @@ INQUIRE_MS_MAX = 2_000
 # the message's own, an external call, and the batch after that
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
+# One is needed; a shard that is still recovering answers the others with nothing
+INQUIRIES_ASLEEP_MAX = 4
+_INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
-_WANTED = {
-    Kind.COMMIT: Decision.COMMIT,
-    Kind.PERFORM: Decision.COMMIT,
-    Kind.ROLLBACK: Decision.ABORT,
-}
 
 
 class SimulatedService(SimulatedProcess, ServiceProcess):
@@ -67,6 +69,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.asked: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
         self._serving_ms = 0
+        self._asked_asleep: Counter[Hashable] = Counter()
         # Prepared steps that it has not asked about, and when their last message was answered
         self._held: dict[tuple[str, str], int] = {}
 
@@ -83,6 +86,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
         return _operations(self.cluster.app, spec.name)
+
+    def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
+        return bind_queries(self.cluster.app.by_service[spec.name])
 
     def open_store(self, spec: ParticipantSpec) -> Store:
         return Store(self.cluster.stores.open_service(spec.name))
@@ -113,6 +119,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if method == "inquire":
             commands = COMMANDS.decode(answer).commands
             self.cluster.coverage.settled(commands)
+            self.loop.call_soon(self._check_lets_sleep, _INQUIRIES.decode(payload))
             for command in commands:
                 # Not from here: a violation has to reach the loop, and a task would keep it
                 self.loop.call_soon(self._check_decided, command)
@@ -128,6 +135,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.cluster.coverage.service_dying(self.commands, when)
 
     def arrived(self, request: Message) -> None:
+        if request.call.method != "exchange":
+            return
         batch = COMMANDS.decode(request.body)
         self.cluster.coverage.commanded(batch.commands)
         for command in batch.commands:
@@ -143,16 +152,51 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         for command in batch.commands:
             self._arrived(sender, command)
 
+    def _check_lets_sleep(self, inquiries: list[Inquiry]) -> None:
+        log = self.cluster.served_log()
+        if self.cluster.faulty or log is None:
+            return
+        for inquiry in inquiries:
+            stored = log.transactions.get(inquiry.transaction)
+            if stored and stored.flow and stored.flow.wait and not inquiry.wound:
+                key = (inquiry.transaction, inquiry.step, len(stored.flow.stages))
+                self._asked_asleep[key] += 1
+                if self._asked_asleep[key] > INQUIRIES_ASLEEP_MAX:
+                    text = f"{self.role} keeps asking about {inquiry.transaction}, which sleeps"
+                    self.cluster.violation("E", text)
+
     def _check_decided(self, command: Command) -> None:
-        wanted = _WANTED.get(command.kind)
+        if command.kind is Kind.PREPARE:
+            return
         decided = self.cluster.decisions.get(command.transaction)
-        if wanted is not None and (decided is None or decided.decision is not wanted):
+        if not self._follows(command, decided):
             found = decided.decision.name if decided else "missing"
+            if decided and (decided.commits is not None or decided.execution):
+                found += f" of {decided.commits or 'all steps'}, execution {decided.execution}"
             self.cluster.violation(
                 "A",
-                f"{self.role} got {command.kind.name} of {command.transaction} {command.step}, "
+                f"{self.role} got {command.kind.name} of {command.transaction} {command.step}"
+                f"{f' (execution {command.execution})' if command.execution else ''}, "
                 f"but the durable decision is {found}",
             )
+
+    def _follows(self, command: Command, decided: Decided | None) -> bool:
+        """Return whether the durable decision allows a commit, rollback or perform."""
+        commits = decided is not None and decided.decision is Decision.COMMIT
+        if command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS:
+            # A restart needs no decision, but must spare the execution that commits
+            return decided is None or not commits or not 0 < decided.execution <= command.execution
+        if decided is None:
+            return False
+        if command.kind is Kind.PERFORM:
+            return commits or (self.role, command.step) in _after_abort(self.cluster.app)
+        if self.cluster.app.by_service[self.role].is_serializable:
+            is_due = commits and (
+                command.kind is Kind.ROLLBACK or command.execution == decided.execution
+            )
+        else:
+            is_due = commits and (decided.commits is None or command.step in decided.commits)
+        return is_due is (command.kind is Kind.COMMIT)
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
         """Check that the service has not ignored a command, or held a step without asking."""
@@ -176,7 +220,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 and held_ms
                 > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
                 # A late copy of a prepare is answered with the vote of a finished step too
-                and self.actor._store.still_open([key])  # noqa: SLF001
+                and self.actor._runner.still_open([key])  # noqa: SLF001
             ):
                 self.cluster.violation(
                     "L", f"{self.role} held {key} for {held_ms} ms and did not ask until {name}"
@@ -188,7 +232,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
 
-    def answering(self, _request: Message, answer: bytes) -> str:
+    def answering(self, request: Message, answer: bytes) -> str:
+        if request.call.method != "exchange":
+            return "answer"
         return "replies" if REPLIES.decode(answer).replies else "nothing"
 
     def _put(
@@ -389,3 +435,8 @@ def _operations(app: App, service: str) -> Mapping[str, Operation]:
 
 def _simulated(inner: Operation) -> Operation:
     return _SimulatedOperation(**inner.parts(), inner=inner)
+
+
+@lru_cache(maxsize=64)
+def _after_abort(app: App) -> set[tuple[str, str]]:
+    return {(step.service, step.name) for saga in app.sagas for step in saga.abort_performs}

@@ -92,7 +92,9 @@ class SimulatedShard(SimulatedProcess):
             self._overdue = {
                 one.begun.transaction
                 for one in _TAKEN.decode(answer).open
-                if one.decided is None and one.begun.deadline_ms <= self.wall_ms()
+                if one.decided is None
+                and one.begun.deadline_ms <= self.wall_ms()
+                and not (one.flow and one.flow.wakes)
             }
         return answer
 
@@ -129,6 +131,8 @@ class SimulatedShard(SimulatedProcess):
         for _, outcome in effects.outcomes:
             if outcome.status in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED):
                 self._check_durable(outcome)
+                if outcome.applied:
+                    self.cluster.check_applied(outcome.transaction)
         if self.cluster.calm is not None:
             self.cluster.calm.queued(chain(*effects.commands.values()))
         self._check_punctual()

@@ -39,6 +39,9 @@ _ARRIVALS = frozenset(
         "poll",
         "nothing",
         "register_store",
+        "due",
+        "position",
+        "query",
     }
 )
 

@@ -10,14 +10,16 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
+from raytx.actors.runtime.state import decode_value
+from raytx.actors.runtime.store_reader import SnapshotState
 from raytx.orchestrator.admin.audit import audit_snapshots
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, StepState
-from raytx.orchestrator.storage.log_rows import digest_of_key, load_stored
+from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key, load_stored
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
 from raytx.orchestrator.storage.tables import (
     LogTables,
     ServiceTables,
@@ -26,7 +28,7 @@ from raytx.orchestrator.storage.tables import (
     StoreFullError,
 )
 from raytx.orchestrator.testing.simulation.world import World
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 
 
 class Stores(Protocol):
@@ -55,6 +57,15 @@ class Stores(Protocol):
 
     def history_of(self, name: str) -> Iterator[StepState]:
         """Yield every state that any step of a service has had, in order, where it is kept."""
+
+    def states_of(self, transaction: str) -> dict[str, str]:
+        """Return the state of a transaction's steps in all ledgers; tombstones may be missing."""
+
+    def read_state(self, name: str) -> dict[str, Any]:
+        """Return a service's committed state."""
+
+    def read_records(self) -> list[StoredRecord]:
+        """Return the log's records in order; only a journal still has those that were purged."""
 
     def has_written(self, name: str) -> bool:
         """Return whether a service has written anything, apart from opening its file."""
@@ -151,6 +162,27 @@ class JournalStores:
         """Yield every state that any step has had, in the order of writing."""
         return self._world.app.by_service[name].local_history(self.journals[name])
 
+    def states_of(self, transaction: str) -> dict[str, str]:
+        states: dict[str, str] = {}
+        for name in self._world.app.by_service:
+            mine = {
+                row.step: row.state
+                for row in self.history_of(name)
+                if row.transaction == transaction
+            }
+            # Another execution of a flow may have left a tombstone of that name at another service
+            states |= {step: state for step, state in mine.items() if state != "ROLLED_BACK"}
+        return states
+
+    def read_state(self, name: str) -> dict[str, Any]:
+        rows = ServiceContents.of(self.journals[name]).state.values()
+        return {key: decode_value(value) for key, value, _ in rows}
+
+    def read_records(self) -> list[StoredRecord]:
+        turns = [turn.changes for turn in self.journals["log"].entries if turn.changes is not None]
+        decoded = ((row[0], decode_record(bytes(row[2]))) for turn in turns for row in turn.records)
+        return [StoredRecord(sequence, one.at_ms, one.record) for sequence, one in decoded]
+
     def has_written(self, name: str) -> bool:
         """Return whether a service has written anything, apart from opening its file."""
         return len(self.journals[name].entries) > len(self._initial.entries[name]) + 2
@@ -233,6 +265,21 @@ class SqlStores(ABC):
     def history_of(self, name: str) -> Iterator[StepState]:
         """Yield nothing: a ledger keeps no history."""
         return iter(())
+
+    def states_of(self, transaction: str) -> dict[str, str]:
+        states: dict[str, str] = {}
+        for name in self._world.app.by_service:
+            with closing(self.read_service(name)) as reader:
+                states |= {row.step: row.state for row in reader.rows(transaction)}
+        return states
+
+    def read_state(self, name: str) -> dict[str, Any]:
+        with closing(self._read(name)) as sql:
+            return dict(SnapshotState(sql).items())
+
+    def read_records(self) -> list[StoredRecord]:
+        with closing(LogReader(self._read("log"))) as log:
+            return list(log.records())
 
     def has_written(self, name: str) -> bool:
         """Return False: that is not known here."""

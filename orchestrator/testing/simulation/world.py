@@ -9,8 +9,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping
+from typing import NoReturn
 
-from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.core.records import Decided, StoredTransaction
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -19,7 +20,7 @@ from raytx.orchestrator.testing.simulation.failure_coverage import FailureCovera
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.outside import Outside
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
-from raytx.orchestrator.testing.simulation.workload import Answer
+from raytx.orchestrator.testing.simulation.workload import Answer, Signal, Snapshot, Submit
 
 WALL_MS = 1_700_000_000_000
 
@@ -58,6 +59,8 @@ class World(ABC):
     power_fails = False
     # Of the process that opened the log's store last
     log_epoch = 0
+    # What is wrong with the release that shards load now: see `Options.bad_release`
+    bad_release = ""
     # Set during a phase without faults
     calm: CalmPhase | None = None
 
@@ -69,9 +72,15 @@ class World(ABC):
             (saga.name, saga.version): saga for saga in app.sagas
         }
         self.decisions = dict(decisions)
-        # By key, how many submits callers have made
-        self.submits: Counter[str] = Counter()
+        # Ended transactions as the log last had them, since it may purge them
+        self.ended: dict[str, StoredTransaction] = {}
+        self.submits: list[Submit] = []
         self.answers: list[Answer] = []
+        # With the code of the refusal; "" if the event was accepted
+        self.signals: list[tuple[Signal, str]] = []
+        self.snapshots: list[Snapshot] = []
+        # What the serial replay has compared
+        self.replayed: Counter[str] = Counter()
         # By service and partition, the epoch and shard that got the last reply
         self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
         # Steps that any shard has ever parked, durably or not
@@ -105,7 +114,7 @@ class World(ABC):
         self.coverage.caller_answered(answer)
         self.answers.append(answer)
 
-    def violation(self, guarantee: str, text: str) -> None:
+    def violation(self, guarantee: str, text: str) -> NoReturn:
         """End the run: a guarantee was broken.
 
         Raises:

@@ -1,0 +1,147 @@
+"""Schedules with locks, snapshots, flows and waits, and their checks on broken histories."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import datetime
+from typing import Literal
+
+import pytest
+from pydantic import BaseModel, ConfigDict, Field
+
+from raytx import Event
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.core.records import Begun, Decided, Decision, Signalled, Staged, Woken
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.testing import Options, Simulator, Workload, explore, tell
+from raytx.orchestrator.testing.simulation import invariants, schedule
+from raytx.orchestrator.testing.simulation.waits import wrong_events
+from raytx.orchestrator.testing.simulation.workload import Signal, sample_bodies
+from raytx.orchestrator.transaction_log.reader import StoredRecord
+from seeded.patching import Edit
+from simulation.exchange import DAY_MS, app
+
+
+def run_clean(simulator: Simulator, seeds: range) -> None:
+    explored = explore(simulator, seeds)
+    if explored.violation is not None:
+        run = simulator.shrink(explored.violation)
+        pytest.fail(f"seed {run.seed}: {run.options}\n{tell(run.trace)}\n{run.violation}")
+    assert explored.committed > 0
+
+
+def test_a_few_schedules_reach_everything_and_break_nothing(monkeypatch) -> None:
+    reached, findings = Counter[str](), schedule.findings
+
+    def observed(cluster):
+        yield from findings(cluster)
+        decisions = cluster.decisions.values()
+        reached.update(cluster.replayed)
+        reached.update(f"event {code or 'accepted'}" for _, code in cluster.signals)
+        reached["restarts"] += sum(one.execution & 0xFF > 1 for one in decisions)
+        reached["weeks"] += cluster.jumped_ms > 14 * DAY_MS
+        reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
+
+    monkeypatch.setattr(schedule, "findings", observed)
+    run_clean(Simulator(Workload(app, "trade")), range(30))
+    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "weeks", "purged"}
+    expected |= {"event accepted", "event E_TOO_LATE", "event E_EVENT_CONFLICT"}
+    assert set(+reached) >= expected
+
+
+@pytest.mark.parametrize(
+    ("path", "saga"),
+    [
+        ("simulation.exchange:app", "settle"),
+        ("raytx.actors.shop.serializable:app", "place_order"),
+        ("raytx.actors.shop.flow:app", "place_order"),
+    ],
+)
+def test_random_schedules(path: str, saga: str) -> None:
+    run_clean(Simulator(Workload(load_app(path), saga)), range(10))
+
+
+def test_random_schedules_over_the_real_stores() -> None:
+    run_clean(Simulator(Workload(app, "trade"), on_disk=True), range(3))
+
+
+@pytest.mark.parametrize("silenced", ["anomalies", "differences_from_serial_run"])
+def test_each_checker_alone_finds_reads_without_locks(silenced: str, monkeypatch) -> None:
+    monkeypatch.setattr(invariants, silenced, lambda *_: ())
+    simulator = Simulator(Workload(app, "swap"))
+    where = "raytx.actors.runtime.serializable:KeysUsed.modes"
+    with Edit(where, "else dict(self.reads)", "else {}").applied():
+        runs = (simulator.run(0, Options(transactions=4, first_example=n)) for n in range(20))
+        letter, text = next(run.violation for run in runs if run.violation)
+    assert letter == "I"
+    assert ("a serial run" in text) is (silenced == "anomalies")
+
+
+BEGUN = Begun("t", "key", b"", "flow", 1, b"", 0, 0, 0, is_flow=True)
+COMMIT = Decided("t", Decision.COMMIT, 0)
+EVENT = Signalled("t", "go", "", b"yes", "", 0)
+
+
+def wait(number: int = 0) -> Staged:
+    return Staged("t", number, 0, [], [], FlowWait("go", "", 0, 100))
+
+
+def wrong(records: list, body: bytes | None = None, code: str = "") -> str:
+    stored = [StoredRecord(n, 0, record) for n, record in enumerate([BEGUN, *records])]
+    answers = [] if body is None else [(Signal("t", "go", "", body), code)]
+    return "\n".join(wrong_events(stored, answers))
+
+
+@pytest.mark.parametrize(
+    ("records", "body", "code", "text"),
+    [
+        ([wait()], b"yes", "", "was accepted, but the log does not have it"),
+        ([EVENT], b"no", "", "was accepted, but the log does not have it"),
+        ([EVENT], b"yes", ErrorCode.EVENT_CONFLICT, "no other body"),
+        ([EVENT, COMMIT], b"yes", ErrorCode.TOO_LATE, "refused as too late"),
+        ([EVENT, EVENT], None, "", "accepted ('go', '') again"),
+        ([COMMIT, EVENT], None, "", "after the decision"),
+        ([wait(), Woken("t", 0, 100), EVENT], None, "", "after its timeout"),
+        ([EVENT, wait(), Woken("t", 0, 100)], None, "", "woken without"),
+        ([wait(), Woken("t", 0, 100, by_event=True)], None, "", "woken by"),
+        ([wait(), Woken("t", 0, 60)], None, "", "40 ms early"),
+        ([wait(), Woken("t", 1, 100)], None, "", "in which it does not sleep"),
+        ([wait(), wait(1)], None, "", "while asleep"),
+        ([wait(1)], None, "", "out of order"),
+        ([wait(), Decided("t", Decision.ABORT, 0, ErrorCode.REPLAY)], None, "", "being parked"),
+    ],
+)
+def test_a_broken_history_of_events_is_reported(records, body, code, text) -> None:
+    assert text in wrong(records, body, code)
+
+
+def test_an_event_may_be_accepted_when_its_flow_waits_again() -> None:
+    history = [wait(), Woken("t", 0, 100), wait(1), EVENT, Woken("t", 1, 5, by_event=True), COMMIT]
+    assert wrong(history, b"yes") == wrong(history, b"yes", ErrorCode.TOO_LATE) == ""
+
+
+class Reviewer(BaseModel):
+    name: str = Field(min_length=3)
+
+
+class Review(BaseModel):
+    approved: bool
+    stars: int = Field(gt=2)
+    tone: Literal["kind", "harsh"]
+    by: Reviewer
+    at: datetime
+    note: str | None
+
+
+class Coded(BaseModel):
+    model_config = ConfigDict(json_schema_extra={"examples": [{"code": "123"}]})
+    code: str = Field(pattern=r"^\d{3}$")
+
+
+def test_sample_events_are_made_up_from_the_model_or_taken_from_its_examples() -> None:
+    review, coded = Event("review", Review), Event("coded", Coded)
+    first, second = map(review.read, sample_bodies(review))
+    assert (first.approved, first.stars, first.tone, first.by.name) == (True, 3, "kind", "aaa")
+    assert (second.approved, second.tone, second.note) == (False, "harsh", None)
+    assert [coded.read(body).code for body in sample_bodies(coded)] == ["123"]
