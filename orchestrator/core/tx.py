@@ -38,7 +38,7 @@ from raytx.orchestrator.values.codec import (
     decode_plain,
     describe,
     encode_plain,
-    input_reader,
+    encoded_reader,
     why_unreadable,
 )
 
@@ -149,7 +149,7 @@ class Event(Generic[BodyT]):
         """
         run = fresh_context().run
         try:
-            payload, _ = run(codec_of(self.model).encode, run(input_reader(self.model), body))
+            payload, _ = run(codec_of(self.model).encode, run(encoded_reader(self.model), body))
         except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
             problem = describe(error) if isinstance(error, ValidationError) else clipped(str(error))
             raise DefiniteError(ErrorCode.INVALID_INPUT, f"event {self.name}: {problem}") from None
