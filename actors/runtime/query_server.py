@@ -181,7 +181,7 @@ class QueryServer:
         return reply
 
     def _ask_in_time(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
-        return self._limit.run(partial(self._ask, query, state)) or self._too_long(query)
+        return self._limit.run(partial(self._ask, query, state)) or self._too_long(query, state)
 
     def _ask(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
         try:
@@ -190,7 +190,12 @@ class QueryServer:
         except DefiniteError as error:
             return QueryReply(query.number, code=error.code, message=error.message)
 
-    def _too_long(self, query: QueryRequest) -> QueryReply:
+    def _too_long(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
+        try:
+            state()
+        except DefiniteError as error:
+            # The time went into the view of a snapshot, not into the query
+            return QueryReply(query.number, code=error.code, message=error.message)
         found = self._queries.get(query.query)
         where = location_of(found.run) if found else ""
         return QueryReply(

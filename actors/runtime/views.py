@@ -174,14 +174,14 @@ class View:
             self._apply_lock_rows(locks, before)
 
     def state(self) -> State:
-        """Finish the holds, once, and return the state; raises E_SERVICE_ERROR if that fails."""
+        """Finish the holds, once, and return the state; raises `DefiniteError` if that fails."""
         if self._holds:
             holds, self._holds = self._holds, []
             # It stays if the query's time limit interrupts the handlers
             self._failure = DefiniteError(
-                ErrorCode.SERVICE_ERROR,
+                ErrorCode.OVERLOADED,
                 f"service {self._service!r} took too long to commit or roll back its "
-                f"{len(holds)} open steps for a snapshot",
+                f"{len(holds)} open steps for a snapshot: try again later, or use a plain query",
             )
             self._failure = self._finish_holds(holds)
         if self._failure is not None:

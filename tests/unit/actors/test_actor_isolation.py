@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.actors.runtime import actor as actor_module
-from raytx.actors.runtime import views
+from raytx.actors.runtime import query_server, views
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.query import bind_queries
 from raytx.actors.runtime.store import Store
@@ -323,6 +323,20 @@ async def test_a_view_that_cannot_be_built_says_why(start, monkeypatch) -> None:
     assert (failed.code, "it cannot be undone" in failed.message) == (ErrorCode.SERVICE_ERROR, True)
     monkeypatch.setattr(views, "HOLDS_MAX", 1)
     assert await rig.read(0) == ErrorCode.OVERLOADED
+
+
+async def test_a_view_that_takes_too_long_is_not_blamed_on_the_query(start, monkeypatch) -> None:
+    class Endless(Stack):
+        def rollback_run(self, state, request: Script, result: Seen) -> None:
+            while True:
+                state.get("held")
+
+    monkeypatch.setattr(query_server, "QUERY_S_MAX", 0.2)
+    rig = await start(Endless())
+    await rig.send(hold(1, "a"))
+    reply = await rig.reply(Position(0, "", []))
+    assert reply.code == ErrorCode.OVERLOADED
+    assert "took too long to commit or roll back its 1 open steps" in reply.message
 
 
 async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, events) -> None:
