@@ -2,7 +2,7 @@ site_name: raytx
 site_description: Transactions across services for Ray
 site_dir: build/site
 exclude_docs: |
-  *.py
+  /generate.py
   __pycache__/
 extra_css: [site.css]
 
@@ -57,11 +57,12 @@ plugins:
 nav:
   - Home: index.md
   - Tutorial:
-      - tutorial/first-saga.md
+      - tutorial/first-transaction.md
       - tutorial/break-it.md
   - How-to guides:
       - Build:
           - how-to/write-a-service.md
+          - how-to/write-a-flow.md
           - how-to/submit.md
           - how-to/call-a-provider.md
           - how-to/wait-for-approval.md
@@ -96,6 +97,7 @@ nav:
       - reference/glossary.md
   - Explanation:
       - explanation/guarantees.md
+      - explanation/isolation.md
       - explanation/alternatives.md
       - explanation/protocol.md
       - explanation/architecture.md

@@ -18,11 +18,19 @@ from manual import EXAMPLES, ROOT, blocks, write_examples
 from raytx.loadgen.cli import cli
 from raytx.testing import check_app, given
 
-RUN_HERE = {"airline", "trips", "wallets", "cards", "approvals", "spans", "shop_on_ray"}
+RUN_HERE = {"airline", "trips", "wallets", "cards", "approvals", "bills", "spans", "shop_on_ray"}
 TEST_MODULES = {"test_trips", "test_wallets", "test_cards"}
 RUN_ELSEWHERE = {
     "unit/docs/test_http_page.py": {"points", "points_for_tests"},
-    "integration/test_readme.py": {"trip", "travel", "web", "place", "order", "shop_server"},
+    "integration/test_readme.py": {
+        "trip",
+        "travel",
+        "web",
+        "place",
+        "report",
+        "order",
+        "shop_server",
+    },
     "integration/test_sql_service_on_ray.py": {"warehouse", "sell"},
     "postgres/test_sql_service.py": {"test_warehouse"},
 }
