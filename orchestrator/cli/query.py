@@ -1,69 +1,100 @@
-"""`raytx query`: read a service's committed state and holds."""
+"""`raytx query`: run a query at a service, or several as one snapshot."""
 
 import json
-from typing import TYPE_CHECKING, Annotated, Any
+from collections import Counter
+from typing import Annotated, Any
 
 import typer
-from pydantic import ValidationError
 
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
-from raytx.orchestrator.cli.output import print_result, report_errors
+from raytx.orchestrator.cli.output import EXIT_BAD, print_result, report_errors
+from raytx.orchestrator.core.saga import NAME
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.user_code import fresh_context
-from raytx.orchestrator.values.codec import describe, encoded_reader
-from raytx.orchestrator.values.json_documents import exact_input, has_exact_numbers, read_document
+from raytx.orchestrator.values.json_documents import read_document
 
-if TYPE_CHECKING:
-    from raytx.actors.runtime.query import Query
+Timeout = Annotated[
+    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for the answer.")
+]
 
 
 def query(
     service: Annotated[str, typer.Argument(metavar="SERVICE", help="Name of the service.")],
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the query.")],
-    request: Annotated[str, typer.Argument(metavar="JSON", help="The request, an object.")] = "{}",
+    request: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[JSON] [SERVICE NAME [JSON]]...",
+            help="The request, an object; then any further queries.",
+        ),
+    ] = None,
     *,
     data: Data = DATA_DEFAULT,
-    timeout: Annotated[
-        float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for the answer.")
-    ] = 10.0,
+    snapshot: Annotated[
+        bool, typer.Option("--snapshot", help="Read even a single query as a snapshot.")
+    ] = False,
+    timeout: Timeout = 10.0,
     as_json: Json = False,
 ) -> None:
     """Run a query at a service and print the answer.
 
+    Several queries are read as one snapshot, which shows each transaction completely or not at all.
+    Their answers are named SERVICE.NAME; the command exits 1 if any of them refuses.
+
     Example: raytx query payment balance '{"account": "13047"}'
     """
     with report_errors(as_json=as_json):
-        given = _parse(request)
-        from raytx.orchestrator.client.client import Client  # noqa: PLC0415 - slow to import
-        from raytx.orchestrator.client.json_results import json_value, query_of  # noqa: PLC0415
+        given = _parse_queries([service, name, *(request or [])])
+        from raytx.orchestrator.client import json_forms  # noqa: PLC0415 - slow to import
+        from raytx.orchestrator.client.client import Client  # noqa: PLC0415
         from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
+        is_snapshot = snapshot or len(given) > 1
         with Client(attach(data)) as client:
-            # The client or the service reports an unknown query
-            known = query_of(client.deployment.app, service, name)
-            if known is not None and has_exact_numbers(given):
-                given = _read_request(known, given)
-            answer = client.query(service, name, given, timeout_s=timeout).answer()
-        shown = json_value([known.answer] if known else [], answer, redacted=True)
+            app = client.deployment.app
+            queries = {
+                label: (*one[:2], json_forms.exact_request(app, *one))
+                for label, one in given.items()
+            }
+            if is_snapshot:
+                found = client.snapshot(queries, timeout_s=timeout).answer()
+                shown = json_forms.json_snapshot(app, queries, found, redacted=True)
+            else:
+                answer = client.query(*queries[f"{service}.{name}"], timeout_s=timeout).answer()
+                shown = json_forms.json_answer(app, service, name, answer, redacted=True)
         print_result(shown, json.dumps(shown, indent=2, ensure_ascii=False), as_json=as_json)
+        if is_snapshot and shown["refused"]:
+            raise typer.Exit(EXIT_BAD)
 
 
-def _read_request(known: "Query", request: dict[str, Any]) -> Any:
-    """Read the request here, since plain data would carry its numbers as floats."""
-    read = encoded_reader(known.request)
-    try:
-        exact = fresh_context().run(exact_input, known.request, request, read)
-        return fresh_context().run(read, exact)
-    except ValidationError as error:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{known.name}: {describe(error)}") from None
-
-
-def _parse(text: str) -> Any:
+def parse_object(text: str, argument: str, example: str) -> dict[str, Any]:
+    """Parse an argument that is a JSON object."""
     try:
         found = read_document(text.encode(errors="surrogateescape"))
     except DefiniteError as error:
-        raise DefiniteError(error.code, f"JSON: {error.message}") from None
+        raise DefiniteError(error.code, f"{argument}: {error.message}") from None
     if not isinstance(found, dict):
-        example = json.dumps({"account": "13047"})
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"JSON: write an object, such as '{example}'")
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT, f"{argument}: write an object, such as '{example}'"
+        )
     return found
+
+
+def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
+    """Split the arguments into queries, labelled SERVICE.NAME, SERVICE.NAME.2 and so on."""
+    queries, counts = {}, Counter[str]()
+    while words:
+        service, name, *words = words
+        request: Any = {}
+        if words and not (len(words) > 1 and NAME.fullmatch(words[0])):
+            request = parse_object(words.pop(0), "JSON", '{"account": "13047"}')
+        if len(words) == 1:
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT, f"NAME: the query for service {words[0]!r} is missing"
+            )
+        counts[label := f"{service}.{name}"] += 1
+        queries[label if counts[label] == 1 else f"{label}.{counts[label]}"] = (
+            service,
+            name,
+            request,
+        )
+    return queries

@@ -10,11 +10,12 @@ import lzma
 import shutil
 import sys
 import tempfile
+import time
 import unicodedata
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any, NamedTuple, Self
@@ -28,8 +29,10 @@ from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE, report_errors
 from raytx.orchestrator.core.admission import check_key
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
@@ -46,7 +49,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Handle
+    from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
     from raytx.orchestrator.core.saga import Saga
     from raytx.orchestrator.runtime.app import App
 
@@ -69,7 +72,12 @@ _EXIT_CODES = {
     "aborted": EXIT_BAD,
     "rejected": EXIT_WRONG_USE,
     "unknown": EXIT_UNREACHABLE,
+    "waiting": EXIT_UNREACHABLE,
 }
+# Without --timeout, the command waits for a flow's timer only if it is due this soon
+TIMER_S_MAX = 10
+_TIMER_S_MIN = 0.05
+_RECHECK_S = 1.0
 
 
 def submit(
@@ -87,7 +95,11 @@ def submit(
     ] = None,
     timeout: Annotated[
         float | None,
-        typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each outcome."),
+        typer.Option(
+            min=0.1,
+            max=SECONDS_MAX,
+            help="Seconds to wait for each outcome, also of flows that sleep.",
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -95,6 +107,9 @@ def submit(
 
     An object is either {saga, input, key?, deadline_ms?} or the input alone. The whole file is
     checked first: if anything in it is wrong, nothing is submitted.
+
+    A flow that waits for an event or a distant timer is reported as waiting (exit 3), and goes on
+    without this command.
 
     Example: raytx submit orders.json --saga place_order
     """
@@ -146,8 +161,6 @@ def _submit(client: Client, one: Submission) -> Handle | RaytxError:
 def _outcome(
     client: Client, submission: Submission, handle: Handle | RaytxError, timeout_s: float | None
 ) -> dict[str, Any]:
-    from raytx.orchestrator.client.json_results import json_results  # noqa: PLC0415 - slow to import
-
     result: dict[str, Any] = {
         "line": submission.line,
         "key": submission.key,
@@ -156,12 +169,15 @@ def _outcome(
         "results_missing": False,
         "service": "",
         "step": "",
+        "applied": False,
+        "value": None,
+        "waiting": None,
     }
     try:
         if isinstance(handle, RaytxError):
             raise handle
         result["key"] = handle.key
-        outcome = handle.outcome(timeout_s)
+        found = _progress(client, submission.saga, handle, timeout_s)
     except RaytxError as error:
         is_conflict = error.code == ErrorCode.KEY_CONFLICT
         if is_conflict and (short := with_shortest_numbers(submission.input)):
@@ -170,19 +186,59 @@ def _outcome(
         status = "UNKNOWN" if isinstance(error, IndefiniteError) else "REJECTED"
         message = redact(error.message)
         return result | {"status": status, "code": str(error.code), "message": message}
-    results = None
-    if outcome.has_results:
-        app = client.deployment.app
-        results = json_results(app, submission.saga, outcome.results, redacted=True)
-    return result | {
-        "status": str(outcome.status),
-        "transaction": outcome.transaction,
-        "results": results,
-        "results_missing": outcome.results_missing,
-        "code": outcome.code,
-        "message": redact(outcome.message),
-        "service": outcome.service,
-        "step": outcome.step,
+    return result | _described(client, submission.saga, found)
+
+
+def _progress(
+    client: Client, saga: str, handle: Handle, timeout_s: float | None
+) -> Outcome | Waiting:
+    """Wait for the outcome, or for a sleep that is not worth waiting for."""
+    is_flow = any(one.name == saga and isinstance(one, Flow) for one in client.deployment.app.sagas)
+    if is_flow and timeout_s is None:
+        while (wait := handle.waiting().answer()) is not None:
+            left_s = wait.until.timestamp() - time.time()
+            if wait.event or left_s > TIMER_S_MAX:
+                return wait
+            time.sleep(max(left_s, _TIMER_S_MIN))
+    try:
+        return handle.outcome(timeout_s)
+    except IndefiniteError as error:
+        if error.code != ErrorCode.PENDING or handle.last_wait is None:
+            raise
+    # The last poll may be seconds old
+    return handle.waiting().answer(_RECHECK_S) or handle.outcome(0)
+
+
+def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str, Any]:
+    from raytx.orchestrator.client import handle, json_forms  # noqa: PLC0415 - slow to import
+
+    app, stored = client.deployment.app, None
+    if json_forms.needs_log(app, saga, found):
+        with closing(LogReader(client.deployment.place.read_log())) as log:
+            stored = log.stored(found.transaction)
+    convert = partial(json_forms.json_results, app, saga, redacted=True, stored=stored)
+    if isinstance(found, handle.Waiting):
+        wait = json_forms.json_wait(found)
+        event = f"the event {found.event}" + (f" of item {found.item!r}" if found.item else "")
+        return {
+            "status": "WAITING",
+            "transaction": found.transaction,
+            "results": convert(found.results),
+            "code": "",
+            "message": f"waits for {event if found.event else 'a timer'} until {wait['until']}",
+            "waiting": wait,
+        }
+    return {
+        "status": str(found.status),
+        "transaction": found.transaction,
+        "results": convert(found.results) if found.has_results else None,
+        "results_missing": found.results_missing,
+        "code": found.code,
+        "message": redact(found.message),
+        "service": found.service,
+        "step": found.step,
+        "applied": found.applied,
+        "value": json_forms.json_flow_value(app, saga, found, redacted=True, stored=stored),
     }
 
 
@@ -474,6 +530,16 @@ def _invalid_input(problem: str) -> DefiniteError:
     return DefiniteError(ErrorCode.INVALID_INPUT, problem)
 
 
+def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:
+    """Add a flow's value, and a commit or rollback that is still under way, to the message."""
+    notes = [outcome["message"]]
+    if outcome.get("value") is not None:
+        notes.append(f"value {clipped(json.dumps(outcome['value'], ensure_ascii=False))}")
+    if outcome["status"] in ("COMMITTED", "ABORTED") and outcome.get("applied") is False:
+        notes.append("(not yet applied by every service)")
+    return outcome | {"message": "  ".join(filter(None, notes))}
+
+
 class Outcomes:
     """Counts and prints outcomes in bounded memory; `keep_all` spools them for `--json`."""
 
@@ -505,7 +571,8 @@ class Outcomes:
         if len(self._first) <= ROWS_MAX:
             self._first.append(outcome)
         if status != "committed":
-            self._codes.setdefault(status, Counter())[outcome["code"]] += 1
+            if outcome["code"]:
+                self._codes.setdefault(status, Counter())[outcome["code"]] += 1
             if len(self._failed) < ROWS_MAX:
                 self._failed.append(outcome)
 
@@ -523,7 +590,9 @@ class Outcomes:
         total = sum(self.counts.values())
         failed = total - self.counts["committed"]
         shown = self._first if total <= ROWS_MAX else self._failed
-        parts: list[RenderableType] = [output.outcome_lines(shown)] if shown else []
+        parts: list[RenderableType] = (
+            [output.outcome_lines([*map(_with_notes, shown)])] if shown else []
+        )
         if total > ROWS_MAX and failed > len(shown):
             parts.append(
                 Text(f"and {failed - len(shown):,} more that did not commit (--json lists all)")

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar, overload
+from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
 
 from pydantic import BaseModel
 
@@ -59,6 +59,13 @@ InputT = TypeVar("InputT", bound=BaseModel)
 BodyT = TypeVar("BodyT", bound=BaseModel)
 ValueT = TypeVar("ValueT")
 QuerySpec = tuple[str, str] | tuple[str, str, BaseModel | dict[str, Any] | None]
+
+
+class _PlainSaga(Protocol):
+    """A `Saga` that is not a `Flow`, so that type checkers report a flow's wrong input."""
+
+    @property
+    def is_flow(self) -> Literal[False]: ...
 
 
 class _Used(NamedTuple):
@@ -118,7 +125,7 @@ class Client:
     @overload
     def submit(
         self,
-        saga: str | Saga,
+        saga: str | _PlainSaga,
         data: BaseModel | dict[str, Any],
         *,
         key: str | None = None,
@@ -129,7 +136,7 @@ class Client:
 
     def submit(
         self,
-        saga: str | Saga,
+        saga: str | Saga | _PlainSaga,
         data: BaseModel | dict[str, Any],
         *,
         key: str | None = None,
@@ -164,7 +171,7 @@ class Client:
                 sent.
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
-        name = saga.name if isinstance(saga, Saga) else saga
+        name: Any = saga.name if isinstance(saga, Saga) else saga
         used = self._used.get(name) if isinstance(name, str) else None
         if used is None or used.shapes is not self.deployment.input_shapes:
             used = self._look_up(name)
@@ -217,10 +224,9 @@ class Client:
             key, lambda number: CancelRequest(number, key, transaction), self.cancel_handle
         )
 
-    @overload
     def signal(
         self,
-        event: Event[BodyT],
+        event: Event[BodyT] | str,
         body: BodyT | dict[str, Any] | None = None,
         *,
         key: str | None = None,
@@ -228,31 +234,7 @@ class Client:
         item: str = "",
         wait_ms: int | timedelta = 0,
         sender: str = "",
-    ) -> AnswerHandle[str]: ...
-
-    @overload
-    def signal(
-        self,
-        event: str,
-        body: BaseModel | dict[str, Any] | None = None,
-        *,
-        key: str | None = None,
-        transaction: str | None = None,
-        item: str = "",
-        wait_ms: int | timedelta = 0,
-        sender: str = "",
-    ) -> AnswerHandle[str]: ...
-
-    def signal(
-        self,
-        event: Event[Any] | str,
-        body: BaseModel | dict[str, Any] | None = None,
-        *,
-        key: str | None = None,
-        transaction: str | None = None,
-        item: str = "",
-        wait_ms: int | timedelta = 0,
-        sender: str = "",
+        timeout_s: float | None = None,
     ) -> AnswerHandle[str]:
         """Send an event to a flow, by key or by id. It may be sent before the flow waits for it.
 
@@ -268,6 +250,7 @@ class Client:
             wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
                 milliseconds or a `timedelta`.
             sender: who sends it, for `raytx show`.
+            timeout_s: how long to try in addition to `wait_ms`; by default until it is answered.
 
         Returns:
             A handle of the transaction's id, settled once the event is durable: await it, or call
@@ -285,10 +268,13 @@ class Client:
             raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
         if not isinstance(sender, str) or not is_encodable(sender):
             raise DefiniteError(ErrorCode.INVALID_INPUT, "sender: must be text")
+        if timeout_s is not None:
+            _check_timeout(timeout_s)
         name, payload = _encoded_event(event, body)
         return self._connection.follower.signal(
             lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
             _checked_wait(wait_ms),
+            timeout_s,
         )
 
     def query(

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -121,9 +122,11 @@ class Follower:
     def waiting(self, handle: Handle) -> AnswerHandle[Waiting | None]:
         return self.start(partial(self._waiting, handle))
 
-    def signal(self, make: Callable[[int], SignalRequest], wait_ms: int = 0) -> AnswerHandle[str]:
+    def signal(
+        self, make: Callable[[int], SignalRequest], wait_ms: int = 0, timeout_s: float | None = None
+    ) -> AnswerHandle[str]:
         """Send an event; for `wait_ms`, retry while its transaction is unknown."""
-        return self.start(partial(self._signal, make, wait_ms))
+        return self.start(partial(self._signal_in_time, make, wait_ms, timeout_s))
 
     def poll_until_applied(self, answer: AnswerHandle[Any], outcome: Outcome) -> None:
         goal = _Goal(outcome.transaction, outcome.key, outcome.value_type, needs_applied=True)
@@ -224,6 +227,18 @@ class Follower:
         if handle._waiting is None:
             raise _abandoned()
         return handle._waiting
+
+    async def _signal_in_time(
+        self, make: Callable[[int], SignalRequest], wait_ms: int, timeout_s: float | None
+    ) -> str:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s and timeout_s + wait_ms / 1000):
+                return await self._signal(make, wait_ms)
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE,
+            f"no answer within {timeout_s:g} s, so the event may or may not have been accepted: "
+            "send it again",
+        )
 
     async def _signal(self, make: Callable[[int], SignalRequest], wait_ms: int) -> str:
         until_s, delays = self._loop.time() + wait_ms / 1000, backoff(RETRY_S_MIN, RETRY_S_MAX)

@@ -16,7 +16,9 @@ from typing import Any, Generic, Protocol, Self
 from pydantic import BaseModel, TypeAdapter, ValidationError
 from typing_extensions import TypeVar
 
-from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.core.flow_progress import logged_answers
+from raytx.orchestrator.core.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -347,7 +349,7 @@ class Handle(Pending[Outcome[ValueT]]):
 
     @property
     def last_wait(self) -> Waiting | None:
-        """The wait that was reported last, without asking again; None once the handle is done."""
+        """The last wait that the handle has seen, which may be over; None once it is done."""
         return None if self._done else self._waiting
 
     def outcome(self, timeout_s: float | None = None) -> Outcome[ValueT]:
@@ -511,7 +513,19 @@ def error_of(message: OutcomeMessage) -> DefiniteError:
 
 
 def waiting_of(message: OutcomeMessage) -> Waiting:
-    wait = message.wait
-    assert wait is not None
+    assert message.wait is not None
+    return _waiting(message.transaction, message.wait, message.results)
+
+
+def waiting_in(stored: StoredTransaction) -> Waiting | None:
+    """The wait of an undecided transaction from the log; None unless it is a flow that sleeps."""
+    flow = stored.flow
+    if flow is None or flow.wait is None or flow.event(flow.wait.event, flow.wait.item):
+        return None
+    results = [StepResult(one.step, one.result) for one in logged_answers(flow) if not one.code]
+    return _waiting(stored.begun.transaction, flow.wait, results)
+
+
+def _waiting(transaction: str, wait: FlowWait, results: list[StepResult]) -> Waiting:
     since, until = (_EPOCH + timedelta(milliseconds=ms) for ms in (wait.since_ms, wait.until_ms))
-    return Waiting(message.transaction, wait.event, wait.item, since, until, tuple(message.results))
+    return Waiting(transaction, wait.event, wait.item, since, until, tuple(results))

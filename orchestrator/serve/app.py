@@ -1,16 +1,16 @@
-"""The HTTP API as an ASGI application: submit, look up, wait for and cancel transactions."""
+"""The HTTP API as an ASGI application: transactions, events, queries and snapshots."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
 from starlette.applications import Starlette
@@ -22,11 +22,17 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from raytx.orchestrator.client.client import Client, connect
-from raytx.orchestrator.client.handle import Handle, Outcome
-from raytx.orchestrator.client.json_results import needs_saga
+from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
+from raytx.orchestrator.client.json_forms import (
+    exact_event,
+    exact_request,
+    json_answer,
+    json_snapshot,
+    needs_log,
+)
 from raytx.orchestrator.client.locate import named_directory
 from raytx.orchestrator.core import trace_context
-from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import fingerprint_of
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.core.saga import Saga
@@ -36,29 +42,42 @@ from raytx.orchestrator.serve.documents import (
     COMMITTED,
     KEY_HEADER,
     OPEN,
+    AcceptedEvent,
     RequestError,
     Transaction,
     answer_to,
     as_document,
     encode,
+    misfit,
     problem,
+    sleeper_document,
 )
 from raytx.orchestrator.serve.openapi import ApiPages
 from raytx.orchestrator.serve.requests import (
+    EVENT_PARAMETERS,
+    INLINE_BYTES_MAX,
     WAIT_S,
     body_of,
     deadline_of,
+    item_of,
     json_of,
     key_in_url,
     key_of,
+    object_of,
+    queries_of,
     wait_of,
+    wants_applied,
 )
 from raytx.orchestrator.serve.webhooks import Webhooks
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import describe, field_name, input_reader
-from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
+from raytx.orchestrator.values.json_documents import (
+    exact_input,
+    has_exact_numbers,
+    with_shortest_numbers,
+)
 from raytx.orchestrator.values.redaction import redact
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -66,13 +85,15 @@ Find = Callable[[LogReader], StoredTransaction | None]
 
 # How often the log is read for a transaction that has no outcome yet
 POLL_S: Final = 0.02
+# How long a shard may take to confirm that a flow still sleeps; it does not while the flow runs
+RECHECK_S: Final = 0.25
 # How long a request waits for the deployment, in addition to its own wait
 ANSWER_S_MAX: Final = 10.0
-# A longer body is read in a thread, so that other requests are served meanwhile
-INLINE_BYTES_MAX: Final = 64 * 1024
 # Requests mostly wait for their outcomes: with Ray Serve's default of 5, five slow transactions
 # would block a replica
 ONGOING_REQUESTS_MAX = 1_000
+# Recorded with the events that arrive here
+SENDER: Final = "HTTP API"
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
 
@@ -167,6 +188,19 @@ def ray_serve_app(
     return serve.deployment(**options)(serve.ingress(build)(Raytx)).bind()
 
 
+class _Wait(NamedTuple):
+    """How a request waits for its transaction."""
+
+    seconds: float
+    # Finds the transaction in the log
+    find: Find
+    # Empty unless the request names it
+    saga: str = ""
+    until_applied: bool = False
+    # Whether to answer as soon as a flow sleeps, unless its timer is due within the wait
+    until_asleep: bool = False
+
+
 class HttpApi:
     def __init__(
         self, client: Client, access: HttpAccess, webhooks: Webhooks | None, path_prefix: str
@@ -174,11 +208,15 @@ class HttpApi:
         self._client, self._access, self._webhooks = client, access, webhooks
         self._waits: set[asyncio.Timeout] = set()
         self._ending, self._next_warning_s = False, 0.0
-        pages = ApiPages(newest(client.deployment.app.sagas))
+        pages = ApiPages(client.deployment.app)
         self.app = Starlette(
             routes=[
                 self._route("POST", "/v1/sagas/{saga}/transactions", self._submit),
                 self._route("GET", "/v1/transactions", self._look_up),
+                self._route("POST", "/v1/transactions/events/{event}", self._signal),
+                self._route("POST", "/v1/transactions/{transaction}/events/{event}", self._signal),
+                self._route("POST", "/v1/services/{service}/queries/{query}", self._query),
+                self._route("POST", "/v1/snapshots", self._snapshot),
                 self._route("POST", "/v1/transactions/cancel", self._cancel),
                 self._route("GET", "/v1/transactions/{transaction}", self._look_up),
                 self._route("POST", "/v1/transactions/{transaction}/cancel", self._cancel),
@@ -231,7 +269,7 @@ class HttpApi:
     async def _submit(self, request: Request) -> Response:
         name, key = request.path_params["saga"], key_of(request)
         wait_s, deadline_ms = wait_of(request, WAIT_S), deadline_of(request)
-        body = await body_of(request)
+        until_applied, body = wants_applied(request), await body_of(request)
         saga = self._client.deployment.app.saga(name)
         read = partial(_input_of, saga, body)
         data = await asyncio.to_thread(read) if len(body) > INLINE_BYTES_MAX else read()
@@ -247,7 +285,10 @@ class HttpApi:
                 )
             except DefiniteError as error:
                 raise _with_field(error, saga, data) from None
-            return await self._outcome(handle, wait_s, _finder(saga, key, data), saga=name)
+            wait = _Wait(
+                wait_s, _finder(saga, key, data), name, until_applied, isinstance(saga, Flow)
+            )
+            return await self._outcome(handle, wait)
 
         try:
             found = await submit(data)
@@ -259,56 +300,140 @@ class HttpApi:
 
     async def _look_up(self, request: Request) -> Response:
         identity, wait_s = _identity_of(request), wait_of(request, 0)
-        handle = self._client.lookup(**identity)
-        found = await self._outcome(handle, wait_s, partial(_find, identity))
+        wait = _Wait(wait_s, partial(_find, identity), until_applied=wants_applied(request))
+        found = await self._outcome(self._client.lookup(**identity), wait)
         return self._answer(request, found, HTTPStatus.OK)
 
     async def _cancel(self, request: Request) -> Response:
         identity, wait_s = _identity_of(request), wait_of(request, WAIT_S)
         handle = self._client.cancel(**identity)
         # The client keeps sending the cancel after this request has returned OPEN
-        found = await self._outcome(handle, wait_s, partial(_find, identity), gives_up=False)
+        found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
         return self._answer(request, found, HTTPStatus.OK)
 
-    async def _outcome(
-        self, handle: Handle, wait_s: float, find: Find, *, saga: str = "", gives_up: bool = True
-    ) -> Transaction:
-        """Wait for the outcome; after `wait_s`, return OPEN as soon as `find` sees it in the log.
+    async def _signal(self, request: Request) -> Response:
+        event, identity = request.path_params["event"], _identity_of(request, EVENT_PARAMETERS)
+        item, wait_ms = item_of(request), round(wait_of(request, 0) * 1000)
+        body = await object_of(request)
+        try:
+            if has_exact_numbers(body):
+                stored = await self._read_log(partial(_find, identity))
+                body = exact_event(self._client.deployment.app, event, body, stored)
+            transaction = await self._client.signal(
+                event,
+                body,
+                key=identity.get("key"),
+                transaction=identity.get("transaction"),
+                item=item,
+                wait_ms=wait_ms,
+                sender=SENDER,
+                timeout_s=ANSWER_S_MAX,
+            )
+        except DefiniteError as error:
+            if error.code == ErrorCode.UNKNOWN_SAGA:
+                # The flow's version is not deployed: the request is right, and a retry may succeed
+                raise RequestError(
+                    HTTPStatus.SERVICE_UNAVAILABLE, error.code, error.message
+                ) from None
+            raise (
+                misfit(error) if error.message.startswith(("event ", "item ")) else error
+            ) from None
+        accepted = AcceptedEvent(transaction=transaction, event=event, item=item)
+        return self._answer(request, accepted, HTTPStatus.ACCEPTED)
+
+    async def _query(self, request: Request) -> Response:
+        service, name = request.path_params["service"], request.path_params["query"]
+        app, document = self._client.deployment.app, await object_of(request)
+        try:
+            data = exact_request(app, service, name, document)
+            answer = await self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
+        except DefiniteError as error:
+            if error.code == ErrorCode.INVALID_INPUT and error.message.startswith(
+                ("service: no ", f"service {service!r} has no ")
+            ):
+                raise RequestError(HTTPStatus.NOT_FOUND, error.code, error.message) from None
+            raise misfit(error) from None
+        return _data_response(json_answer(app, service, name, answer))
+
+    async def _snapshot(self, request: Request) -> Response:
+        app, given = self._client.deployment.app, queries_of(await object_of(request))
+        try:
+            queries = {label: (*one[:2], exact_request(app, *one)) for label, one in given.items()}
+            found = await self._client.snapshot(queries, timeout_s=ANSWER_S_MAX)
+        except DefiniteError as error:
+            if error.code != ErrorCode.INVALID_INPUT:
+                raise
+            status = HTTPStatus.UNPROCESSABLE_ENTITY
+            raise RequestError(status, error.code, error.message, "queries") from None
+        return _data_response(json_snapshot(app, queries, found))
+
+    async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
+        """Wait for the outcome; after the wait, return OPEN as soon as the transaction is durable.
 
         With `gives_up`, the client then stops sending the request. Only the handle raises definite
         errors; if the deployment or its log does not answer, the error is E_UNREACHABLE.
         """
-        until_s = time.monotonic() + wait_s + ANSWER_S_MAX
+        until_s = time.monotonic() + wait.seconds
         try:
-            while time.monotonic() < until_s:
+            while time.monotonic() < until_s + ANSWER_S_MAX:
                 with suppress(TimeoutError):
-                    return await self._document(await self._within(handle, wait_s or POLL_S), saga)
-                wait_s = 0
+                    found = await self._progress(handle, wait, until_s)
+                    return await self._document(found, handle.key, wait.saga)
+                if handle.last_wait is not None:
+                    # Its polls are up to 5 s apart, so the flow may have moved on
+                    with suppress(TimeoutError):
+                        asleep = await self._within(handle.waiting(), RECHECK_S)
+                        return await self._document(asleep or await handle, handle.key, wait.saga)
                 # The handle may still get the outcome
                 with suppress(IndefiniteError):
-                    stored = await self._read_log(find)
+                    stored = await self._read_log(wait.find)
                     if stored is not None and stored.decided is None:
-                        # It is durable, and goes on without this request
-                        begun = stored.begun
-                        return Transaction(
-                            transaction=begun.transaction, status=OPEN, key=begun.key
-                        )
+                        return self._open_document(stored)
         finally:
-            if gives_up and not handle.done():
-                self._client.abandon(handle)
+            if gives_up:
+                self._give_up(handle)
         raise IndefiniteError(
             ErrorCode.UNREACHABLE,
             "the deployment does not answer: the request may or may not have been executed",
         )
 
-    async def _document(self, outcome: Outcome, saga: str) -> Transaction:
-        app = self._client.deployment.app
-        if not saga and needs_saga(app, (result.step for result in outcome.encoded)):
-            stored = await self._read_log(partial(_find, {"transaction": outcome.transaction}))
-            saga = "" if stored is None else stored.begun.saga
-        return as_document(outcome, app, saga)
+    async def _progress(self, handle: Handle, wait: _Wait, until_s: float) -> Outcome | Waiting:
+        """Return the outcome, or the wait that ends the request; raises TimeoutError."""
 
-    async def _within(self, handle: Handle, limit_s: float) -> Any:
+        def left_s() -> float:
+            return max(until_s - time.monotonic(), POLL_S)
+
+        if wait.until_asleep:
+            asleep: Waiting | None = await self._within(handle.waiting(), left_s())
+            if asleep and (asleep.event or asleep.until.timestamp() > time.time() + left_s()):
+                return asleep
+        outcome: Outcome = await self._within(handle, left_s())
+        if wait.until_applied and not outcome.applied:
+            with suppress(TimeoutError, IndefiniteError):
+                outcome = await self._within(handle.applied(), left_s())
+        return outcome
+
+    def _give_up(self, handle: Handle) -> None:
+        # Asking a sleeper's handle whether it is done would start a poll
+        if handle.last_wait is not None or not handle.done():
+            self._client.abandon(handle)
+
+    def _open_document(self, stored: StoredTransaction) -> Transaction:
+        """The document of a transaction that is durable, and continues without this request."""
+        begun, wait = stored.begun, waiting_in(stored)
+        if wait is None:
+            return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
+        return sleeper_document(wait, begun.key, self._client.deployment.app, begun.saga, stored)
+
+    async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
+        app, stored = self._client.deployment.app, None
+        if needs_log(app, saga, found):
+            stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
+        if isinstance(found, Waiting):
+            return sleeper_document(found, key, app, saga, stored)
+        return as_document(found, app, saga, stored)
+
+    async def _within(self, handle: Awaitable[Any], limit_s: float) -> Any:
         async with asyncio.timeout(POLL_S if self._ending else limit_s) as wait:
             self._waits.add(wait)
             try:
@@ -333,7 +458,9 @@ class HttpApi:
                 ErrorCode.UNREACHABLE, "the transaction log cannot be read now: retry later"
             ) from None
 
-    def _answer(self, request: Request, found: Transaction, status: int) -> Response:
+    def _answer(
+        self, request: Request, found: Transaction | AcceptedEvent, status: int
+    ) -> Response:
         location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
         return Response(encode(found), status, {"location": location}, "application/json")
 
@@ -342,6 +469,10 @@ class HttpApi:
         if not given or not self._client.deployment.settings.tracing:
             return None
         return given if trace_context.parse(given) is not None else None
+
+
+def _data_response(document: Any) -> Response:
+    return Response(encode(document), media_type="application/json")
 
 
 def _input_of(saga: Saga, body: bytes) -> Any:
@@ -395,11 +526,11 @@ def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | No
     return log.by_key(identity["key"])
 
 
-def _identity_of(request: Request) -> dict[str, str]:
+def _identity_of(request: Request, *allowed: Collection[str]) -> dict[str, str]:
     """The transaction's id from the path, or else its key from the query string."""
     if "transaction" in request.path_params:
         return {"transaction": request.path_params["transaction"]}
-    return {"key": key_in_url(request)}
+    return {"key": key_in_url(request, *allowed)}
 
 
 async def _no_such_address(_: Request, error: Exception) -> Response:

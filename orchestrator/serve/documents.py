@@ -12,8 +12,9 @@ import msgspec
 from msgspec import Meta
 from starlette.responses import Response
 
-from raytx.orchestrator.client.handle import Outcome
-from raytx.orchestrator.client.json_results import json_results
+from raytx.orchestrator.client.handle import Outcome, Waiting
+from raytx.orchestrator.client.json_forms import json_flow_value, json_results, json_wait
+from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.errors import (
     CATALOGUE,
     DefiniteError,
@@ -38,6 +39,10 @@ _QUOTE_REQUEST: Final = frozenset(
         ErrorCode.KEY_CONFLICT,
         ErrorCode.UNKNOWN,
         ErrorCode.UNKNOWN_SAGA,
+        ErrorCode.UNKNOWN_EVENT,
+        ErrorCode.EVENT_CONFLICT,
+        ErrorCode.TOO_LATE,
+        ErrorCode.WAIT_TIMEOUT,
     }
 )
 # For refusals that do not say when to try again
@@ -46,17 +51,30 @@ KEY_HEADER: Final = "Idempotency-Key"
 ENCODING_HEADER: Final = "Content-Encoding"
 DETAIL_CHARS_MAX: Final = 2_000
 _NAMED: Final = re.compile(r"([a-z_]+): ")
+_IN_MODEL: Final = re.compile(r"(?:event )?\w+: ([^\s:]+): ")
 _STATUS_OF: Final = {
     ErrorCode.INVALID_INPUT: HTTPStatus.UNPROCESSABLE_ENTITY,
     ErrorCode.INVALID_KEY: HTTPStatus.BAD_REQUEST,
     ErrorCode.UNAUTHORIZED: HTTPStatus.UNAUTHORIZED,
     ErrorCode.UNKNOWN: HTTPStatus.NOT_FOUND,
     ErrorCode.UNKNOWN_SAGA: HTTPStatus.NOT_FOUND,
+    ErrorCode.UNKNOWN_EVENT: HTTPStatus.NOT_FOUND,
     ErrorCode.KEY_CONFLICT: HTTPStatus.CONFLICT,
+    ErrorCode.EVENT_CONFLICT: HTTPStatus.CONFLICT,
+    ErrorCode.TOO_LATE: HTTPStatus.GONE,
     ErrorCode.TOO_LARGE: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     ErrorCode.OVERLOADED: HTTPStatus.TOO_MANY_REQUESTS,
     ErrorCode.DISK_FULL: HTTPStatus.SERVICE_UNAVAILABLE,
 }
+
+
+class Wait(msgspec.Struct, frozen=True, kw_only=True):
+    """What a sleeping flow waits for."""
+
+    event: Annotated[str, Meta(description="The event's name; empty for a timer.")]
+    item: Annotated[str, Meta(description="Distinguishes several events of one name.")]
+    since: Annotated[str, Meta(description="When the wait began (ISO 8601, UTC).")]
+    until: Annotated[str, Meta(description="When it times out, or the timer is due.")]
 
 
 class Transaction(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,7 +92,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         dict[str, Any] | None,
         Meta(
             description="After a commit: the result of each prepared step, by name; null if "
-            "all results are missing."
+            "all results are missing. While a flow waits: its results so far."
         ),
     ] = {}
     results_missing: Annotated[
@@ -87,6 +105,21 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     service: Annotated[str, Meta(description="The service whose step caused the abort.")] = ""
     step: str = ""
     attempts: int = 0
+    applied: Annotated[
+        bool, Meta(description="Every service has applied the decision, so later requests see it.")
+    ] = False
+    value: Annotated[Any, Meta(description="After a commit: what the flow returned.")] = None
+    waiting: Annotated[
+        Wait | None, Meta(description="Set while the status is OPEN because a flow sleeps.")
+    ] = None
+
+
+class AcceptedEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """An event that is durable. The transaction's outcome shows what became of it."""
+
+    transaction: str
+    event: str
+    item: str
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,7 +147,12 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ] = 0
 
 
-def as_document(outcome: Outcome, app: App | None = None, saga: str = "") -> Transaction:
+def as_document(
+    outcome: Outcome,
+    app: App | None = None,
+    saga: str = "",
+    stored: StoredTransaction | None = None,
+) -> Transaction:
     """The document of an outcome, without file names or source lines of the server.
 
     Results take the JSON form of the app's models; without an app they stay plain data.
@@ -125,7 +163,7 @@ def as_document(outcome: Outcome, app: App | None = None, saga: str = "") -> Tra
         message = f"{meaning}; `raytx show {outcome.transaction}` has the details"
     results = outcome.results if outcome.has_results else None
     if results and app is not None:
-        results = json_results(app, saga, results)
+        results = json_results(app, saga, results, stored=stored)
     return Transaction(
         transaction=outcome.transaction,
         status=outcome.status.value,
@@ -137,6 +175,20 @@ def as_document(outcome: Outcome, app: App | None = None, saga: str = "") -> Tra
         service=outcome.service,
         step=outcome.step,
         attempts=outcome.attempts,
+        applied=outcome.applied,
+        value=app and json_flow_value(app, saga, outcome, stored=stored),
+    )
+
+
+def sleeper_document(
+    wait: Waiting, key: str, app: App, saga: str, stored: StoredTransaction | None
+) -> Transaction:
+    return Transaction(
+        transaction=wait.transaction,
+        status=OPEN,
+        key=key or None,
+        results=json_results(app, saga, wait.results, stored=stored),
+        waiting=Wait(**json_wait(wait)),
     )
 
 
@@ -148,7 +200,7 @@ def reveals_server(code: str, message: str) -> bool:
     return bool(_SOURCE_LINE.search(message)) or ("/" in message and code not in _QUOTE_REQUEST)
 
 
-def encode(document: msgspec.Struct) -> bytes:
+def encode(document: Any) -> bytes:
     """JSON of a document; values typed as secrets are redacted."""
     return _ENCODER.encode(document)
 
@@ -166,6 +218,15 @@ class RequestError(DefiniteError):
     def __init__(self, status: int, code: str, message: str, field: str = "") -> None:
         super().__init__(code, message)
         self.status, self.field = status, field
+
+
+def misfit(error: DefiniteError) -> DefiniteError:
+    """Name the member of the body that an event's or a query's model has refused."""
+    if error.code != ErrorCode.INVALID_INPUT:
+        return error
+    found = _IN_MODEL.match(error.message)
+    field = found[1] if found else "item" if error.message.startswith("item ") else ""
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.code, error.message, field)
 
 
 def answer_to(error: RaytxError) -> Response:
@@ -207,6 +268,8 @@ def _field_of(error: RaytxError) -> str:
         return error.field
     if error.code == ErrorCode.KEY_CONFLICT:
         return KEY_HEADER
+    if error.code not in CATALOGUE:
+        return ""
     # The message may begin with it, as in "key: ..."
     named = _NAMED.match(error.message)
     return named[1] if named else ""
@@ -222,7 +285,10 @@ def _detail_of(error: RaytxError) -> str:
 def _status_of(error: RaytxError) -> int:
     if isinstance(error, RequestError):
         return error.status
-    if error.code in _STATUS_OF:
+    if error.code not in CATALOGUE:
+        # A query's refusal
+        return HTTPStatus.UNPROCESSABLE_ENTITY
+    if isinstance(error, DefiniteError) and error.code in _STATUS_OF:
         return _STATUS_OF[ErrorCode(error.code)]
     if isinstance(error, DefiniteError) and not isinstance(error, RefusedForNowError):
         return HTTPStatus.INTERNAL_SERVER_ERROR

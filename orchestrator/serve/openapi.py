@@ -1,4 +1,4 @@
-"""The OpenAPI document of the HTTP API, made from the app's sagas, and the page that shows it."""
+"""The OpenAPI document of the HTTP API, made from the app's models, and the page that shows it."""
 
 from __future__ import annotations
 
@@ -13,21 +13,36 @@ import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from pydantic import BaseModel
 from pydantic.errors import PydanticUserError
-from pydantic.json_schema import GenerateJsonSchema, models_json_schema
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, models_json_schema
 from pydantic_core import SchemaError, SchemaValidator
 from pydantic_core.core_schema import StringSchema, WithDefaultSchema
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 
+from raytx.actors.runtime.query import Query
+from raytx.actors.service import Service
 from raytx.orchestrator.console.security import HEADERS
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import KEY_BYTES_MAX
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.serve.documents import KEY_HEADER, Event, Problem, Transaction
+from raytx.orchestrator.limits import ITEM_CHARS_MAX
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.serve.documents import (
+    KEY_HEADER,
+    AcceptedEvent,
+    Event,
+    Problem,
+    Transaction,
+)
 from raytx.orchestrator.serve.requests import WAIT_S, WAIT_S_MAX
 from raytx.orchestrator.user_code import fresh_context
 
 Json = dict[str, Any]
+Schemas = dict[tuple[type[BaseModel], JsonSchemaMode], Json]
+_IN: Final = "validation"
+_OUT: Final = "serialization"
 VERSION: Final = "1"
 _SCHEMAS: Final = "#/components/schemas/"
 # Before the names of our own schemas, so that an app's model may have the same name
@@ -41,8 +56,8 @@ _INTRODUCTION: Final = (
 class ApiPages:
     """`/openapi.json`, and `/docs`, which shows it without a script."""
 
-    def __init__(self, sagas: Mapping[str, Saga]) -> None:
-        self._sagas = sagas
+    def __init__(self, app: App) -> None:
+        self._app = app
 
     async def start(self, _: Request) -> Response:
         return RedirectResponse("docs", 307)
@@ -67,16 +82,64 @@ class ApiPages:
 
     @cached_property
     def _document(self) -> Json:
-        return openapi_document(self._sagas)
+        return openapi_document(newest(self._app.sagas), self._app)
 
 
-def openapi_document(sagas: Mapping[str, Saga]) -> Json:
-    """The OpenAPI document for these sagas, by name; its paths are relative to the server's."""
-    inputs, schemas = _input_schemas(saga.input for saga in sagas.values())
+def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
+    """The OpenAPI document for these sagas, by name, and for the app's events and queries.
+
+    Its paths are relative to the server's.
+    """
+    events, queries = _events(app.sagas if app else sagas.values()), _queries(app)
+    models, schemas = _model_schemas(
+        [
+            *(saga.input for saga in sagas.values()),
+            *(model for found in events.values() for model in found),
+            *(query.request for query in queries.values()),
+        ],
+        [query.answer for query in queries.values()],
+    )
     _, own = msgspec.json.schema_components(
-        (Transaction, Event, Problem), ref_template=f"{_SCHEMAS}{_OWN}{{name}}"
+        (Transaction, Event, AcceptedEvent, Problem), ref_template=f"{_SCHEMAS}{_OWN}{{name}}"
     )
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
+    paths = {
+        f"/v1/sagas/{name}/transactions": {"post": _submit(saga, models[saga.input, _IN])}
+        for name, saga in sagas.items()
+    }
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "raytx", "version": VERSION, "description": _INTRODUCTION},
+        "paths": paths | _transaction_paths(events, models) | _query_paths(queries, models),
+        "webhooks": {"outcome": {"post": _webhook()}},
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+        # Either none, or the token
+        "security": [{}, {"token": []}],
+    }
+
+
+def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
+    """The models of each event. Flows of older versions may still sleep, so they count too."""
+    found: dict[str, list[type[BaseModel]]] = {}
+    for event in (one for saga in sagas if isinstance(saga, Flow) for one in saga.events):
+        if event.model not in found.setdefault(event.name, []):
+            found[event.name].append(event.model)
+    return found
+
+
+def _queries(app: App | None) -> dict[tuple[str, str], Query]:
+    return {
+        (service.name, name): query
+        for service in (app.services if app else ())
+        if isinstance(service, Service)
+        for name, query in service.bound_queries.items()
+    }
+
+
+def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Schemas) -> Json:
     by_id = [_parameter("transaction", "path", "The id.", type="string", pattern="^[0-9a-f]{32}$")]
     by_key = [
         _parameter(
@@ -86,29 +149,83 @@ def openapi_document(sagas: Mapping[str, Saga]) -> Json:
             type="string",
         )
     ]
-    paths = {
-        f"/v1/sagas/{name}/transactions": {"post": _submit(saga, inputs[saga.input])}
-        for name, saga in sagas.items()
-    }
+    paths: Json = {}
     for path, parameters, how in (
         ("/v1/transactions/{transaction}", by_id, "by id"),
         ("/v1/transactions", by_key, "by key"),
     ):
         note = "The first decision wins; the response says which it was."
         cancel = _operation(f"Cancel a transaction {how}", parameters, WAIT_S, note)
-        paths[path] = {"get": _operation(f"Look up a transaction {how}", parameters, 0)}
-        paths[f"{path}/cancel"] = {"post": cancel}
+        look_up = _operation(f"Look up a transaction {how}", [*parameters, _until()], 0)
+        paths[path], paths[f"{path}/cancel"] = {"get": look_up}, {"post": cancel}
+        for name, found in events.items():
+            schemas = [models[model, _IN] for model in found]
+            schema = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
+            signal = _signal(f"Send the event {name} to a flow {how}", parameters, schema)
+            paths[f"{path}/events/{name}"] = {"post": signal}
+    return paths
+
+
+def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
+    item = _parameter(
+        "item",
+        "query",
+        "Distinguishes several events of one name.",
+        type="string",
+        maxLength=ITEM_CHARS_MAX,
+    )
+    wait = _wait("How many seconds to retry while the transaction is unknown", 0)
     return {
-        "openapi": "3.1.0",
-        "info": {"title": "raytx", "version": VERSION, "description": _INTRODUCTION},
-        "paths": paths,
-        "webhooks": {"outcome": {"post": _webhook()}},
-        "components": {
-            "schemas": schemas,
-            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-        },
-        # Either none, or the token
-        "security": [{}, {"token": []}],
+        "summary": summary,
+        "description": "The first event of a name and item wins. It may be sent before the flow "
+        "waits for it, and sending the same body again succeeds.",
+        "parameters": [*parameters, item, wait],
+        "requestBody": _body(schema),
+        "responses": {"202": _response("The event is durable.", "AcceptedEvent")}
+        | _problems(
+            {
+                "404": "E_UNKNOWN: there is no such transaction yet. E_UNKNOWN_EVENT: its flow "
+                "does not have this event.",
+                "409": "The event was already accepted with another body.",
+                "410": "Too late: the wait has timed out, or the transaction is decided.",
+                "422": "The body is wrong; `field` says where.",
+            }
+        ),
+    }
+
+
+def _query_paths(queries: Mapping[tuple[str, str], Query], models: Schemas) -> Json:
+    paths, choices = {}, []
+    for (service, name), query in queries.items():
+        request, wrong = models[query.request, _IN], "The request is wrong, or the query refused."
+        summary, note = f"Query {name} at {service}", "Reads the committed state and the holds."
+        operation = _read(summary, note, request, models[query.answer, _OUT], wrong)
+        paths[f"/v1/services/{service}/queries/{name}"] = {"post": operation}
+        names = {"service": {"const": service}, "query": {"const": name}}
+        choices.append(_object(names, request=request))
+    if choices:
+        refusal = _object({"code": {"type": "string"}, "message": {"type": "string"}})
+        answer = {"position": {"type": "integer"}, "answers": _map({}), "refused": _map(refusal)}
+        snapshot = _read(
+            "Run several queries as one snapshot",
+            "The answers show each transaction completely or not at all. Under names of your "
+            'choice, send {"queries": {"NAME": {"service": ..., "query": ..., "request": ...}}}.',
+            _object({"queries": _map({"oneOf": choices})}),
+            _object(answer),
+            "A query is wrong, or its service cannot take part in snapshots.",
+        )
+        paths["/v1/snapshots"] = {"post": snapshot}
+    return paths
+
+
+def _read(summary: str, description: str, request: Json, answer: Json, wrong: str) -> Json:
+    found = {"description": "The answer.", "content": {"application/json": {"schema": answer}}}
+    return {
+        "summary": summary,
+        "description": description,
+        "parameters": [],
+        "requestBody": _body(request),
+        "responses": {"200": found} | _problems({"422": wrong}),
     }
 
 
@@ -128,21 +245,22 @@ def _submit(saga: Saga, schema: Json) -> Json:
         minimum=1,
         maximum=DEADLINE_MS_MAX,
     )
-    operation = _operation(f"Submit {saga.name}", [key, deadline], WAIT_S)
+    operation = _operation(f"Submit {saga.name}", [key, deadline, _until()], WAIT_S)
     answers = {
         "201": "Committed.",
         "200": "Aborted: nothing has changed, and `code` says why.",
-        "202": "Started but not decided yet. Look it up at Location.",
+        "202": "Not decided yet: look it up at Location. A flow that sleeps has `waiting`.",
     }
     operation["responses"] = {
         status: _response(text, "Transaction") for status, text in answers.items()
-    } | {
-        "409": _response("The key belongs to another input or saga.", "Problem"),
-        "422": _response("The input is wrong; `field` says where.", "Problem"),
-        "429": _response("Overloaded: retry after Retry-After seconds.", "Problem"),
-        "503": _response("Unavailable: retry after Retry-After seconds.", "Problem"),
-        "default": _response("Any other refusal.", "Problem"),
-    }
+    } | _problems(
+        {
+            "409": "The key belongs to another input or saga.",
+            "422": "The input is wrong; `field` says where.",
+            "429": "Overloaded: retry after Retry-After seconds.",
+            "503": "Unavailable: retry after Retry-After seconds.",
+        }
+    )
     content: Json = {"schema": schema}
     # The saga may have no example, or one that JSON cannot show
     with suppress(RaytxError, ValueError):
@@ -153,24 +271,12 @@ def _submit(saga: Saga, schema: Json) -> Json:
 
 
 def _operation(summary: str, parameters: list[Json], wait_s: int, description: str = "") -> Json:
-    wait = _parameter(
-        "wait",
-        "query",
-        f"How many seconds to wait for the outcome, at most {WAIT_S_MAX}; {wait_s} by default. The "
-        "header Prefer: wait=SECONDS does the same.",
-        type="integer",
-        minimum=0,
-        maximum=WAIT_S_MAX,
-    )
     return {
         "summary": summary,
         "description": description,
-        "parameters": [*parameters, wait],
-        "responses": {
-            "200": _response("The transaction.", "Transaction"),
-            "404": _response("No transaction has this id or key.", "Problem"),
-            "default": _response("Any other refusal.", "Problem"),
-        },
+        "parameters": [*parameters, _wait("How many seconds to wait for the outcome", wait_s)],
+        "responses": {"200": _response("The transaction.", "Transaction")}
+        | _problems({"404": "No transaction has this id or key."}),
     }
 
 
@@ -180,12 +286,43 @@ def _webhook() -> Json:
         "description": "Signed as Standard Webhooks describes, and retried until the answer is a "
         "2xx. A retry has the same webhook-id; a different outcome has another.",
         "parameters": [],
-        "requestBody": {
-            "required": True,
-            "content": {"application/json": {"schema": _reference("Event")}},
-        },
+        "requestBody": _body(_reference("Event")),
         "responses": {"2XX": {"description": "Accepted."}},
     }
+
+
+def _wait(purpose: str, default_s: int) -> Json:
+    return _parameter(
+        "wait",
+        "query",
+        f"{purpose}, at most {WAIT_S_MAX}; {default_s} by default. The header "
+        "Prefer: wait=SECONDS does the same.",
+        type="integer",
+        minimum=0,
+        maximum=WAIT_S_MAX,
+    )
+
+
+def _until() -> Json:
+    description = "With applied, the wait also lasts until every service has applied the outcome."
+    return _parameter("until", "query", description, type="string", enum=["outcome", "applied"])
+
+
+def _body(schema: Json) -> Json:
+    return {"required": True, "content": {"application/json": {"schema": schema}}}
+
+
+def _object(required: Json, **optional: Json) -> Json:
+    return {"type": "object", "properties": required | optional, "required": list(required)}
+
+
+def _map(values: Json) -> Json:
+    return {"type": "object", "additionalProperties": values}
+
+
+def _problems(by_status: Mapping[str, str]) -> Json:
+    texts = {**by_status, "default": "Any other refusal."}
+    return {status: _response(text, "Problem") for status, text in texts.items()}
 
 
 def _parameter(name: str, place: str, description: str, **schema: Any) -> Json:
@@ -212,25 +349,22 @@ def _servers(request: Request) -> Json:
     return {"servers": [{"url": request.scope.get("root_path", "") or "/"}]}
 
 
-def _input_schemas(models: Iterable[type[BaseModel]]) -> tuple[dict[type[BaseModel], Json], Json]:
+def _model_schemas(
+    inputs: Iterable[type[BaseModel]], outputs: Iterable[type[BaseModel]]
+) -> tuple[Schemas, Json]:
     """The schema of each model, and those that they refer to by name."""
-    found: dict[type[BaseModel], Json] = {}
+    # A type of the user's may have no schema: then anything is described as allowed
+    found: Schemas = {(model, _IN): {} for model in inputs}
+    found |= {(model, _OUT): {} for model in outputs}
     described = []
-    for model in models:
-        # A type of the user's may have no schema: then anything is described as allowed
-        found[model] = {}
-        try:
-            model.model_json_schema()
-        except (PydanticUserError, RecursionError):
-            continue
-        described.append(model)
+    for model, mode in found:
+        with suppress(PydanticUserError, RecursionError):
+            model.model_json_schema(mode=mode)
+            described.append((model, mode))
     by_model, definitions = models_json_schema(
-        [(model, "validation") for model in dict.fromkeys(described)],
-        ref_template=f"{_SCHEMAS}{{model}}",
-        schema_generator=_PortableSchema,
+        described, ref_template=f"{_SCHEMAS}{{model}}", schema_generator=_PortableSchema
     )
-    found |= {model: schema for (model, _), schema in by_model.items()}  # type: ignore[misc]
-    return found, definitions.get("$defs", {})
+    return found | by_model, definitions.get("$defs", {})
 
 
 class _PortableSchema(GenerateJsonSchema):

@@ -7,6 +7,7 @@ import gzip
 import io
 import re
 import zlib
+from collections.abc import Collection
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
@@ -17,10 +18,13 @@ from raytx.orchestrator.core.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
+from raytx.orchestrator.values.codec import field_name
 from raytx.orchestrator.values.json_documents import compression_of, read_document
 
 # JSON takes more room than the encoded input
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX
+# A longer body is read in a thread, so that other requests are served meanwhile
+INLINE_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30
 WAIT_S_MAX: Final = 60
 # Of submits and cancels that say nothing: most take milliseconds, so they get the outcome
@@ -28,7 +32,8 @@ WAIT_S: Final = 10
 _PREFERRED_WAIT: Final = re.compile(r'(?:^|[\s,;])wait\s*=\s*"?(\d{1,15})', re.IGNORECASE)
 _RESPOND_ASYNC: Final = re.compile(r"(?:^|[\s,;])respond-async\b", re.IGNORECASE)
 _BARE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
-_PARAMETERS: Final = (b"key", b"wait")
+_CANCEL_PARAMETERS: Final = ("key", "wait")
+EVENT_PARAMETERS: Final = ("key", "item", "wait")
 _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
@@ -47,18 +52,21 @@ def key_of(request: Request) -> str:
     return _key(given[0].encode("latin-1"), KEY_HEADER)
 
 
-def key_in_url(request: Request) -> str:
+def key_in_url(request: Request, allowed: Collection[str] = _CANCEL_PARAMETERS) -> str:
     """The parameter `key`, which is the percent-encoded value of the header.
 
-    A spelling that clients use for different keys is refused, since a cancel must not guess.
+    A spelling that clients use for different keys is refused, since a POST must not guess.
     """
     pairs = [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
     given = [value for name, _, value in pairs if name == b"key"]
     if len(given) != 1:
         raise _invalid_key("name the transaction with this parameter, once: ?key=...")
     # The rest of a key that has an unencoded & looks like another parameter
-    is_cancel = request.method == "POST"
-    if any(not equals or (is_cancel and name not in _PARAMETERS) for name, equals, _ in pairs):
+    is_strict = request.method == "POST"
+    if any(
+        not equals or (is_strict and name.decode("latin-1") not in allowed)
+        for name, equals, _ in pairs
+    ):
         raise _invalid_key("the URL has an unknown parameter: write an & in a key as %26")
     if b"+" in given[0]:
         raise _invalid_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
@@ -84,6 +92,55 @@ def wait_of(request: Request, default_s: float) -> float:
 def deadline_of(request: Request) -> int | None:
     given = request.query_params.get("deadline_ms")
     return None if given is None else _whole_number("deadline_ms", given)
+
+
+def wants_applied(request: Request) -> bool:
+    """Whether `?until=applied` extends the wait until every service has applied the outcome."""
+    given = request.query_params.get("until", "outcome")
+    if given not in ("outcome", "applied"):
+        raise _invalid_parameter("until", "must be outcome or applied")
+    return given == "applied"
+
+
+def item_of(request: Request) -> str:
+    """The parameter `item`. An event cannot be taken back, so a misspelt parameter is refused."""
+    if unknown := request.query_params.keys() - set(EVENT_PARAMETERS):
+        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
+    given = request.query_params.getlist("item")
+    if len(given) > 1:
+        raise _invalid_parameter("item", "appears more than once")
+    return given[0] if given else ""
+
+
+async def object_of(request: Request) -> dict[str, Any]:
+    """The JSON object in the body."""
+    body = await body_of(request)
+    found = (
+        await asyncio.to_thread(json_of, body) if len(body) > INLINE_BYTES_MAX else json_of(body)
+    )
+    if not isinstance(found, dict):
+        raise _invalid_body("", "must be a JSON object")
+    return found
+
+
+def queries_of(document: dict[str, Any]) -> dict[str, tuple[str, str, Any]]:
+    """Service, name and request of each query in the body of a snapshot."""
+    queries = document.get("queries")
+    if document.keys() != {"queries"} or not isinstance(queries, dict):
+        raise _invalid_body("queries", 'write {"queries": {"NAME": QUERY, ...}}')
+    for label, one in queries.items():
+        match one:
+            case {"service": str(), "query": str(), **rest} if rest.keys() <= {"request"}:
+                if isinstance(rest.get("request", {}), dict):
+                    continue
+        raise _invalid_body(
+            field_name(["queries", label]),
+            'write {"service": "...", "query": "...", "request": {...}}',
+        )
+    return {
+        label: (one["service"], one["query"], one.get("request", {}))
+        for label, one in queries.items()
+    }
 
 
 async def body_of(request: Request) -> bytes:
@@ -192,10 +249,15 @@ def _check_size(size: int, what: str) -> None:
 
 def _whole_number(name: str, text: str) -> int:
     if not (text.isascii() and text.isdecimal() and len(text) < 16):  # noqa: PLR2004 - fits 64 bits
-        raise RequestError(
-            HTTPStatus.BAD_REQUEST,
-            ErrorCode.INVALID_INPUT,
-            f"the parameter {name} must be a whole number",
-            name,
-        )
+        raise _invalid_parameter(name, "must be a whole number")
     return int(text)
+
+
+def _invalid_parameter(name: str, problem: str) -> RequestError:
+    message = f"the parameter {name} {problem}"
+    return RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_INPUT, message, name)
+
+
+def _invalid_body(field: str, problem: str) -> RequestError:
+    message = f"{field or 'the body'}: {problem}"
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, ErrorCode.INVALID_INPUT, message, field)

@@ -26,7 +26,8 @@ import msgspec
 
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Outcome
-from raytx.orchestrator.core.records import Decided
+from raytx.orchestrator.client.json_forms import needs_log
+from raytx.orchestrator.core.records import Decided, StoredTransaction
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.http_connections import (
@@ -35,7 +36,6 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.serve.documents import Event, as_document, encode
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import WEBHOOKS
@@ -241,7 +241,7 @@ class Webhooks:
             try:
                 # The results of a commit come from its services, so this waits while one is down
                 outcome = await self._client.lookup(transaction=found.transaction)
-                body = _body(self._client.deployment.app, found, outcome)
+                body = await self._body(found, outcome)
                 problem = await receiver.post(found.saga, _id_of(outcome), body)
             except Exception as error:  # noqa: BLE001 - every failure is retried
                 if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
@@ -258,6 +258,24 @@ class Webhooks:
                     )
                 await asyncio.sleep(RETRY.delay_ms(attempt, found.transaction) / 1_000)
         del self._waiting[found.transaction]
+
+    async def _body(self, found: TransactionSummary, outcome: Outcome) -> bytes:
+        app, stored = self._client.deployment.app, None
+        if needs_log(app, found.saga, outcome):
+            stored = await asyncio.to_thread(self._stored, found.transaction)
+        document = as_document(outcome, app, found.saga, stored)
+        return encode(
+            Event(
+                type="transaction.committed" if outcome.committed else "transaction.aborted",
+                timestamp=iso(found.decided_ms),
+                saga=found.saga,
+                data=msgspec.structs.replace(document, key=found.key),
+            )
+        )
+
+    def _stored(self, transaction: str) -> StoredTransaction | None:
+        with closing(LogReader(self._place.read_log())) as log:
+            return log.stored(transaction)
 
 
 class _Receiver:
@@ -324,14 +342,3 @@ def _id_of(outcome: Outcome) -> str:
         return outcome.transaction
     reason = hashlib.blake2b(outcome.code.encode(), digest_size=4).hexdigest()
     return f"{outcome.transaction}-aborted-{reason}"
-
-
-def _body(app: App, found: TransactionSummary, outcome: Outcome) -> bytes:
-    return encode(
-        Event(
-            type="transaction.committed" if outcome.committed else "transaction.aborted",
-            timestamp=iso(found.decided_ms),
-            saga=found.saga,
-            data=msgspec.structs.replace(as_document(outcome, app, found.saga), key=found.key),
-        )
-    )

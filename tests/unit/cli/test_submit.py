@@ -262,7 +262,14 @@ def test_json_has_every_outcome(count: int, capsys: pytest.CaptureFixture[str]) 
     assert (
         capsys.readouterr().out
         == json.dumps(
-            {"committed": count, "aborted": 0, "rejected": 0, "unknown": 0, "outcomes": told}
+            {
+                "committed": count,
+                "aborted": 0,
+                "rejected": 0,
+                "unknown": 0,
+                "waiting": 0,
+                "outcomes": told,
+            }
         )
         + "\n"
     )

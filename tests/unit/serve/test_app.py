@@ -45,6 +45,9 @@ async def test_a_submit_returns_the_outcome(client):
         "service": "",
         "step": "",
         "attempts": 0,
+        "applied": True,
+        "value": None,
+        "waiting": None,
     }
     assert client.asked == [
         (

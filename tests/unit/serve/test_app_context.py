@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import io
 from contextvars import ContextVar
-from types import SimpleNamespace
 
 import pytest
 from pydantic import BaseModel, model_validator
 
 from raytx import App, DefiniteError, Saga
-from raytx.orchestrator.cli.query import _read_request
 from raytx.orchestrator.cli.submit import read_submissions
+from raytx.orchestrator.client.json_forms import _read_exactly
 from raytx.orchestrator.serve.openapi import openapi_document
 from raytx.orchestrator.values.json_documents import read_document
 from unit.serve import till
@@ -65,7 +64,7 @@ def test_a_submitted_file(body):
 
 def test_a_query():
     request = read_document(b'{"amount": 1.234567890123456789}')
-    assert _read_request(SimpleNamespace(name="quote", request=Leaky), request).count == 1
+    assert _read_exactly("quote", Leaky, request).count == 1
     assert not LEAKED.get()
 
 

@@ -128,7 +128,7 @@ class Letters(BaseModel):
 async def test_the_document_is_valid_openapi(client, model):
     if model is not None:
         sagas = [Saga(name="one", input=model, steps=shop.sagas[0].steps)]
-        client.deployment.app = SimpleNamespace(sagas=sagas)
+        client.deployment.app = SimpleNamespace(sagas=sagas, services=[])
     validate((await caller(client).get("/openapi.json")).json())
 
 

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from integration.shop import order
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.client.json_results import json_value
+from raytx.orchestrator.client.json_forms import json_value
 from raytx.orchestrator.core.messages import StepResult
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError

@@ -1,0 +1,205 @@
+"""Converts between JSON and an app's models, for the command line and the HTTP API.
+
+A client gets results, values and answers as plain data, which has lost the aliases and JSON
+serializers of their models. In the other direction, plain data would lose the digits of numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from pydantic import BaseModel, RootModel, ValidationError
+
+from raytx.actors.runtime.query import Query
+from raytx.actors.service import Refused, Service
+from raytx.orchestrator.client.handle import Outcome, Snapshot, Waiting
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.records import LoggedStep, StoredTransaction
+from raytx.orchestrator.core.saga import Saga, Step
+from raytx.orchestrator.core.tx import Target
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.values.codec import (
+    decode_plain,
+    describe,
+    encoded_reader,
+    is_plain_in_json,
+    stored_reader,
+    to_plain,
+)
+from raytx.orchestrator.values.json_documents import (
+    exact_input,
+    has_exact_numbers,
+    json_form,
+    redacted_form,
+    with_shortest_numbers,
+)
+from raytx.orchestrator.values.redaction import redact
+
+
+def json_results(
+    app: App,
+    saga: str,
+    results: Mapping[str, Any],
+    *,
+    redacted: bool = False,
+    stored: StoredTransaction | None = None,
+) -> dict[str, Any]:
+    """Convert an outcome's results, by step name; `saga` may be "", and see `needs_log`."""
+    sagas, steps = _candidates(app, saga, stored), _logged_steps(stored)
+    return {
+        step: json_value(
+            _result_models(app, sagas, step, steps.get(step)), result, redacted=redacted
+        )
+        for step, result in results.items()
+    }
+
+
+def json_flow_value(
+    app: App,
+    saga: str,
+    outcome: Outcome,
+    *,
+    redacted: bool = False,
+    stored: StoredTransaction | None = None,
+) -> Any:
+    """Convert what a flow returned; None for other outcomes."""
+    if not outcome.encoded_value:
+        return None
+    models = _value_models(_candidates(app, saga, stored))
+    return json_value(models, decode_plain(outcome.encoded_value), redacted=redacted)
+
+
+def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
+    """Return whether only the log's records can say which models these results have."""
+    sagas = _candidates(app, saga, None)
+    if saga and not any(isinstance(one, Flow) for one in sagas):
+        return False
+    choices = [_result_models(app, sagas, result.step, None) for result in found.encoded]
+    if isinstance(found, Outcome) and found.encoded_value:
+        choices.append(_value_models(sagas))
+    return any(
+        len({None if is_plain_in_json(model) else model for model in models}) > 1
+        for models in choices
+    )
+
+
+def json_wait(wait: Waiting) -> dict[str, str]:
+    since, until = (iso(round(time.timestamp() * 1000)) for time in (wait.since, wait.until))
+    return {"event": wait.event, "item": wait.item, "since": since, "until": until}
+
+
+def json_answer(app: App, service: str, name: str, answer: Any, *, redacted: bool = False) -> Any:
+    known = query_of(app, service, name)
+    return json_value([known.answer] if known else [], answer, redacted=redacted)
+
+
+def json_snapshot(
+    app: App,
+    queries: Mapping[str, tuple[str, str, Any]],
+    found: Snapshot,
+    *,
+    redacted: bool = False,
+) -> dict[str, Any]:
+    """Refusals are listed apart, since an answer may have the same fields as one."""
+    answers, refused = {}, {}
+    for label, (service, name, _) in queries.items():
+        if isinstance(one := found[label], Refused):
+            refused[label] = {"code": one.code, "message": redact(one.message)}
+        else:
+            answers[label] = json_answer(app, service, name, one, redacted=redacted)
+    return {"position": found.position, "answers": answers, "refused": refused}
+
+
+def json_value(models: Iterable[type[BaseModel]], plain: Any, *, redacted: bool = False) -> Any:
+    """Convert plain data with the first of the models that reads it back unchanged.
+
+    If none does, because the model was edited since, the data stays plain so that no field is lost.
+    """
+    for model in models:
+        if is_plain_in_json(model):
+            break
+        # The app's validators and serializers may raise anything
+        with suppress(Exception):
+            value = stored_reader(model)(plain)
+            if to_plain(value) == plain:
+                return redacted_form(value) if redacted else json_form(value)
+    return redact(plain) if redacted else plain
+
+
+def query_of(app: App, service: str, name: str) -> Query | None:
+    found = app.by_service.get(service)
+    return found.bound_queries.get(name) if isinstance(found, Service) else None
+
+
+def exact_request(app: App, service: str, name: str, document: Any) -> Any:
+    """Prepare a parsed request for `Client.query`; the service reports an unknown query."""
+    known = query_of(app, service, name)
+    if known is None or not has_exact_numbers(document):
+        return document
+    return _read_exactly(name, known.request, document)
+
+
+def exact_event(app: App, name: str, document: Any, stored: StoredTransaction | None) -> Any:
+    """Prepare a parsed body that `has_exact_numbers` for `Client.signal`."""
+    for saga in _candidates(app, "", stored):
+        if isinstance(saga, Flow) and name in saga.by_event:
+            return _read_exactly(f"event {name}", saga.by_event[name].model, document)
+    # The shard reports the unknown event
+    return with_shortest_numbers(document) or document
+
+
+def _read_exactly(what: str, model: type[BaseModel], document: Any) -> BaseModel:
+    read, run = encoded_reader(model), fresh_context().run
+    try:
+        return run(read, run(exact_input, model, document, read))
+    except ValidationError as error:
+        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{what}: {describe(error)}") from None
+
+
+def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Saga]:
+    """The sagas that a transaction may have: its own version if known, then newer ones first."""
+    name, version = (name, None) if stored is None else (stored.begun.saga, stored.begun.version)
+    found = [saga for saga in app.sagas if name in ("", saga.name)]
+    return sorted(found, key=lambda saga: (saga.version != version, -saga.version))
+
+
+def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
+    if stored is None or stored.flow is None:
+        return {}
+    end = stored.decided and stored.decided.flow
+    steps = [step for stage in stored.flow.stages for step in stage.steps]
+    return {step.name: step for step in (*steps, *(end.locking if end else ()))}
+
+
+def _result_models(
+    app: App, sagas: Iterable[Saga], step_name: str, logged: LoggedStep | None
+) -> list[type[BaseModel]]:
+    """The models that a step's result may have; a flow can give any step any name."""
+    found: list[Target | Step | LoggedStep] = []
+    for saga in sagas:
+        if isinstance(saga, Flow):
+            found += (one for one in saga.targets.values() if one.part != "perform")
+        elif step_name in saga.by_name:
+            found.append(saga.by_name[step_name])
+    models = []
+    for step in found if logged is None else [logged]:
+        service = app.by_service.get(step.service)
+        if isinstance(service, Service) and step.operation in service.bound:
+            models.append(service.bound[step.operation].result)
+    return list(dict.fromkeys(models))
+
+
+def _value_models(sagas: Iterable[Saga]) -> list[type[BaseModel]]:
+    """A root model stands for any other return annotation, such as a list of models."""
+    kinds = (saga.value_type for saga in sagas if isinstance(saga, Flow))
+    root: Any = RootModel
+    return [
+        kind if isinstance(kind, type) and issubclass(kind, BaseModel) else root[kind]
+        for kind in kinds
+        if kind is not Any
+    ]

@@ -1,0 +1,25 @@
+"""An applied outcome is visible to plain SQL on a `SqlService`'s tables, in another session."""
+
+from __future__ import annotations
+
+import pytest
+
+from integration.shop import SETTLE_S, running
+from raytx import Settings
+from sql_example import FILES, own_tables
+
+STOCK = 1_000_000
+
+
+@pytest.mark.slow
+def test_plain_sql_sees_each_commit_at_once(head, postgres_url):
+    # Long enough that a busy machine does not end the wait
+    settings = Settings(apply_wait_ms=SETTLE_S * 1_000)
+    with (
+        own_tables(postgres_url, FILES["stock.sql"]) as (data, other),
+        running(data, "warehouse:app", settings) as client,
+    ):
+        for sold in range(1, 101):
+            outcome = client.submit("sale", {"sku": "screw", "quantity": 1}).outcome(SETTLE_S)
+            row = other.execute("SELECT available, held FROM stock WHERE sku = 'screw'").fetchone()
+            assert (outcome.committed, outcome.applied, row) == (True, True, (STOCK - sold, 0))
