@@ -22,11 +22,20 @@ from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 if TYPE_CHECKING:
     from raytx.orchestrator.client.client import Client, connect
-    from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind, QueryHandle
+    from raytx.orchestrator.client.handle import (
+        AnswerHandle,
+        Handle,
+        Outcome,
+        OutcomeKind,
+        QueryHandle,
+        Snapshot,
+        Waiting,
+    )
 
 __all__ = [
     "Abort",
     "AbortReason",
+    "AnswerHandle",
     "App",
     "Client",
     "Context",
@@ -51,10 +60,12 @@ __all__ = [
     "Saga",
     "ServiceAudit",
     "Settings",
+    "Snapshot",
     "Step",
     "StepFailed",
     "Tx",
     "WaitTimeout",
+    "Waiting",
     "connect",
 ]
 
@@ -65,7 +76,15 @@ def __getattr__(name: str) -> object:
         from raytx.orchestrator.client import client  # noqa: PLC0415
 
         return getattr(client, name)
-    if name in {"Handle", "Outcome", "OutcomeKind", "QueryHandle"}:
+    if name in {
+        "AnswerHandle",
+        "Handle",
+        "Outcome",
+        "OutcomeKind",
+        "QueryHandle",
+        "Snapshot",
+        "Waiting",
+    }:
         from raytx.orchestrator.client import handle  # noqa: PLC0415
 
         return getattr(handle, name)

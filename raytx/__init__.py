@@ -34,13 +34,24 @@ if TYPE_CHECKING:
     from raytx.actors.http_service import HttpService
     from raytx.actors.service import Call, NotYet, Refused, SerializableService, Service, State
     from raytx.actors.sql_service import SqlService
-    from raytx.orchestrator import Client, Handle, Outcome, OutcomeKind, QueryHandle, connect
+    from raytx.orchestrator import (
+        AnswerHandle,
+        Client,
+        Handle,
+        Outcome,
+        OutcomeKind,
+        QueryHandle,
+        Snapshot,
+        Waiting,
+        connect,
+    )
     from raytx.orchestrator.admin.operator import Operator
     from raytx.orchestrator.transaction_log.queries import TransactionQuery
 
 __all__ = [
     "Abort",
     "AbortReason",
+    "AnswerHandle",
     "App",
     "Call",
     "Client",
@@ -72,6 +83,7 @@ __all__ = [
     "Service",
     "ServiceAudit",
     "Settings",
+    "Snapshot",
     "SqlService",
     "State",
     "Step",
@@ -79,13 +91,24 @@ __all__ = [
     "TransactionQuery",
     "Tx",
     "WaitTimeout",
+    "Waiting",
     "connect",
 ]
 
 # Imported on first use: these take most of a second, which a command such as `raytx list` saves
 _LATER = {
     **dict.fromkeys(
-        ("Client", "Handle", "Outcome", "OutcomeKind", "QueryHandle", "connect"),
+        (
+            "Client",
+            "AnswerHandle",
+            "Handle",
+            "Outcome",
+            "OutcomeKind",
+            "QueryHandle",
+            "Snapshot",
+            "Waiting",
+            "connect",
+        ),
         "raytx.orchestrator",
     ),
     **dict.fromkeys(

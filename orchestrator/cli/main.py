@@ -15,6 +15,7 @@ from raytx.orchestrator.cli.operate import acts, cancel, pause, resolve, resume,
 from raytx.orchestrator.cli.prove import prove
 from raytx.orchestrator.cli.query import query
 from raytx.orchestrator.cli.show import show
+from raytx.orchestrator.cli.signal import signal
 from raytx.orchestrator.cli.status import metrics, status
 from raytx.orchestrator.cli.submit import submit
 from raytx.orchestrator.cli.top import top
@@ -89,6 +90,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "console": console,
     },
     "Operate": {
+        "signal": signal,
         "retry": retry,
         "cancel": cancel,
         "resolve": resolve,

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Any, Generic, Protocol, get_type_hints
+from typing import Any, ClassVar, Generic, Literal, Protocol, get_type_hints
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 from typing_extensions import TypeVar
@@ -51,6 +51,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
         DefiniteError: E_SAGA_DEFINITION, naming the flow and what to write.
     """
 
+    is_flow: ClassVar[Literal[True]] = True  # type: ignore[assignment]
     input: type[InputT]
     run: Callable[[Tx, InputT], Awaitable[ValueT]]
     services: Sequence[FlowService]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -245,6 +245,8 @@ class Saga:
     name: str
     input: type[BaseModel]
     steps: Sequence[Step]
+    # Lets type checkers tell a saga from a flow, whose input and value they check
+    is_flow: ClassVar[Literal[False]] = False
     version: int = 1
     if TYPE_CHECKING:
         deadline_ms: _Duration = _Duration()
