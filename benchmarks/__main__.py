@@ -16,7 +16,7 @@ import typer
 from rich.console import Console, Group, RenderableType
 from rich.table import Table
 
-from benchmarks.comparisons import BenchmarkOptions, Comparison, Preparation
+from benchmarks.comparisons import SLEEPERS, BenchmarkOptions, Comparison, Preparation
 from benchmarks.paired_runs import (
     FailedRunError,
     Ratio,
@@ -27,7 +27,7 @@ from benchmarks.paired_runs import (
     median_of,
     ratio,
 )
-from benchmarks.run_plan import CONCURRENCY, ORDERS, Plan, System
+from benchmarks.run_plan import CONCURRENCY, CUSTOMERS, ORDERS, Plan, System
 from raytx.orchestrator.errors import RaytxError
 
 
@@ -39,16 +39,22 @@ class Name(StrEnum):
     LATENCY = "latency"
     MEMORY = "memory"
     RECOVERY = "recovery"
+    SMALLBANK = "smallbank"
+    STEPS = "steps"
+    SLEEPERS = "sleepers"
 
 
 ABOUT = {
-    Name.SYSTEMS: "raytx against plain Ray actors without durability, and DBOS where installed",
+    Name.SYSTEMS: "a Saga against a Flow, plain Ray actors without durability, and DBOS",
     Name.FLOOR: "raytx against one plain process that makes the same records durable",
     Name.HISTORY: "with --transactions stored already, against an empty data directory",
     Name.SHARDS: "1, 2 and 4 orchestrators, or the numbers given by --count",
     Name.LATENCY: "one order at a time, 16 in flight, and an open loop at half the capacity",
     Name.MEMORY: "resident memory of every actor after N orders and after 10 N",
     Name.RECOVERY: "a shard is killed with all orders open: time until each has its outcome",
+    Name.SMALLBANK: "two serializable services against one PostgreSQL at SERIALIZABLE",
+    Name.STEPS: "a flow of 1,000 steps against one of 100",
+    Name.SLEEPERS: "a load and a restart beside sleeping flows, which are then approved",
 }
 HELP = (
     "Benchmarks of raytx. The sides run alternately (A B B A ...), each run in its own processes "
@@ -57,12 +63,25 @@ HELP = (
     + "\n\n".join(f"{name}: {text}" for name, text in ABOUT.items())
 )
 DETAILED = frozenset({Name.MEMORY, Name.RECOVERY, Name.HISTORY})
-CONCURRENCY_TO_KILL = 10_000
+OTHER_ORDERS = {Name.RECOVERY: 10_000, Name.STEPS: 20}
 ROUNDS = 3
 STDERR = Console(stderr=True)
 
+Assignments = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="NAME=VALUE", help="Setting of the deployments; repeatable."),
+]
+Scratch = Annotated[
+    str,
+    typer.Option(
+        "--dir", metavar="DIR", help="Directory for temporary data: a real disk, no tmpfs."
+    ),
+]
+
 # Options of single benchmarks
-Only = Annotated[list[System] | None, typer.Option(help="systems: compare raytx only with these.")]
+Only = Annotated[
+    list[System] | None, typer.Option(help="systems, smallbank: compare raytx only with these.")
+]
 OtherOrders = Annotated[int, typer.Option(min=1, help="systems: orders for the slower ones.")]
 Transactions = Annotated[
     list[int] | None, typer.Option(min=1, help="history: transactions stored before; repeatable.")
@@ -77,6 +96,18 @@ Counts = Annotated[
 Rate = Annotated[
     float,
     typer.Option(min=0, help="latency: half of the capacity, in orders/s; 0: measure it first."),
+]
+Customers = Annotated[int, typer.Option(min=2, help="smallbank: number of customers.")]
+Zipf = Annotated[
+    float, typer.Option(min=0, max=2, help="smallbank: skew of the customers; 0: uniform.")
+]
+InFlight = Annotated[
+    list[int] | None,
+    typer.Option(min=1, help="smallbank: numbers in flight to try for each system; repeatable."),
+]
+Sleepers = Annotated[int, typer.Option(min=1, help="sleepers: number of sleeping flows.")]
+OnPostgres = Annotated[
+    bool, typer.Option("--postgres", help="sleepers: store the data in PostgreSQL.")
 ]
 
 cli = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False)
@@ -102,25 +133,22 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
         typer.Option(metavar="MIN-MAX", help="Lines per order; '': as measured at a real shop."),
     ] = "1-3",
     seed: Annotated[int, typer.Option(help="Seed of the orders.")] = 1,
-    setting: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="NAME=VALUE", help="Setting of the deployments; repeatable."),
-    ] = None,
-    scratch: Annotated[
-        str,
-        typer.Option(
-            "--dir", metavar="DIR", help="Directory for temporary data: a real disk, no tmpfs."
-        ),
-    ] = "",
+    setting: Assignments = None,
+    scratch: Scratch = "",
     only: Only = None,
     other_orders: OtherOrders = 3_000,
     transactions: Transactions = None,
     retention_s: Retention = 604_800,
     count: Counts = None,
     rate: Rate = 0.0,
+    customers: Customers = CUSTOMERS,
+    zipf: Zipf = 0.0,
+    in_flight: InFlight = None,
+    sleepers: Sleepers = SLEEPERS,
+    on_postgres: OnPostgres = False,  # noqa: FBT002
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,  # noqa: FBT002
 ) -> None:
-    orders = orders or (CONCURRENCY_TO_KILL if name is Name.RECOVERY else ORDERS)
+    orders = orders or OTHER_ORDERS.get(name, ORDERS)
     plan = Plan(
         orders=orders,
         concurrency=concurrency,
@@ -129,6 +157,8 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
         seed=seed,
         settings=setting or [],
         scratch=scratch,
+        customers=customers,
+        zipf=zipf,
     )
     asked = BenchmarkOptions(
         only=tuple(only or ()),
@@ -137,6 +167,9 @@ def run(  # noqa: PLR0917 - typer reads the options from the parameters
         retention_s=retention_s,
         counts=tuple(count or (1, 2, 4)),
         rate_per_s=rate,
+        in_flight=tuple(sorted(in_flight or ())),
+        sleepers=sleepers,
+        on_postgres=on_postgres,
     )
     ok = _compare(name, plan, asked, rounds, as_json=as_json)
     raise typer.Exit(0 if ok else 1)
@@ -150,17 +183,19 @@ def _compare(
             comparison = Preparation(plan, asked, progress=_progress, undo=undo).comparison(
                 name.value
             )
+            once = alternate(comparison.first, 1, execute, _progress)
             found = alternate(comparison.sides, rounds, execute, _progress)
+            once |= alternate(comparison.last, 1, execute, _progress)
     except (FailedRunError, RaytxError) as error:
         STDERR.print(f"error {error}", style="red", markup=False)
         return False
     if as_json:
-        typer.echo(json.dumps(to_json(name.value, comparison, found)))
+        typer.echo(json.dumps(to_json(name.value, comparison, found, once)))
     else:
         Console(file=sys.stdout).print(
-            render(name.value, comparison, found, detailed=name in DETAILED)
+            render(name.value, comparison, found, once, detailed=name in DETAILED)
         )
-    return all_ok(found)
+    return all_ok(found | once)
 
 
 def _progress(text: str) -> None:
@@ -185,8 +220,15 @@ _DETAILS = (
 
 
 def render(
-    name: str, comparison: Comparison, rounds: Rounds, *, detailed: bool = False
+    name: str,
+    comparison: Comparison,
+    rounds: Rounds,
+    once: Rounds | None = None,
+    *,
+    detailed: bool = False,
 ) -> RenderableType:
+    """Make the tables of a comparison; `once` has its runs before and after the rounds."""
+    once = once or {}
     every_run = [run for runs in rounds.values() for run in runs]
     title = f"{name}: medians of {max(map(len, rounds.values()))} runs"
     parts: list[RenderableType] = [_medians(rounds, comparison.shown, title=title)]
@@ -199,6 +241,10 @@ def render(
             one for run in every_run for one in sorted(run.figures) if one.startswith(_DETAILS)
         )
         parts.append(_medians(rounds, names, "by actor or database"))
+    if once:
+        names = (one for runs in once.values() for one in runs[0].figures)
+        parts.append(_medians(once, names, "before and after the rounds"))
+    rounds = rounds | once
     parts += [f"note: {side}: {note}" for side, runs in rounds.items() for note in _notes(runs)]
     good, bad = (
         "[bold green]every run is valid[/bold green]",
@@ -207,11 +253,14 @@ def render(
     return Group(*parts, good if all_ok(rounds) else bad)
 
 
-def to_json(name: str, comparison: Comparison, rounds: Rounds) -> dict[str, Any]:
+def to_json(
+    name: str, comparison: Comparison, rounds: Rounds, once: Rounds | None = None
+) -> dict[str, Any]:
     """Return all runs, the medians of every value, and the ratios of the shown ones."""
     return {
         "benchmark": name,
-        "ok": all_ok(rounds),
+        "ok": all_ok(rounds | (once or {})),
+        "once": {side: msgspec.to_builtins(runs[0]) for side, runs in (once or {}).items()},
         "base": comparison.base,
         "sides": {
             side: {

@@ -16,7 +16,7 @@ import psutil
 from benchmarks.run_plan import Measured
 from raytx.loadgen.clients.cpu_usage import CLIENT
 from raytx.loadgen.workloads.workload import PLACE_ORDER
-from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.core.ids import began_ms_of, oldest_id
 from raytx.orchestrator.core.records import State
 from raytx.orchestrator.runtime.app import App
@@ -191,10 +191,11 @@ def check_stored(
         )
 
 
-def check_audit(measured: Measured, data: Path, app: App) -> None:
+def check_audit(measured: Measured, data: Path, app: App) -> AuditReport:
     if not (audited := audit(data, app)).ok:
         violation = audited.to_json().get("first_violation")
         mark_invalid(measured, f"the audit found violations: {violation}")
+    return audited
 
 
 def check_balances(measured: Measured, *, adds_up: bool) -> None:

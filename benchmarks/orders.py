@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from benchmarks.run_plan import Measured, Plan
 from raytx.loadgen.clients.arrivals import Arrivals
@@ -10,7 +10,14 @@ from raytx.loadgen.clients.closed_loop import Driver, Port
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
-from raytx.loadgen.workloads.workload import Answer, SeedDataFeed, Work, Workload, new_run
+from raytx.loadgen.workloads.workload import (
+    Answer,
+    NumberedFeed,
+    SeedDataFeed,
+    Work,
+    Workload,
+    new_run,
+)
 
 PATIENCE_S = 120.0
 SEED_CONCURRENCY = 8
@@ -65,6 +72,15 @@ def place(
     feed = OrderRange(workload, first, count)
     return Driver(
         port, feed, concurrency=concurrency, patience_s=PATIENCE_S, progress=progress
+    ).run()
+
+
+def place_all(port: Port, works: Sequence[Work], concurrency: int) -> Tally:
+    """Place transactions of any sagas, each of which counts as an order."""
+    feed = NumberedFeed(lambda number: works[number]._replace(number=number), len(works))
+    sagas = frozenset(work.saga for work in works)
+    return Driver(
+        port, feed, concurrency=concurrency, patience_s=PATIENCE_S, orders_are=sagas
     ).run()
 
 

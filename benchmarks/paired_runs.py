@@ -18,7 +18,7 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from benchmarks.run_plan import ON_DBOS, Measured, Plan, System
+from benchmarks.run_plan import ON_DBOS, Measured, Plan, Scenario, System
 
 # Limit of one run
 TIMEOUT_S = 4 * 3_600.0
@@ -27,11 +27,20 @@ _TAIL_LINES = 12
 
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
-_RUNNERS = {
-    System.RAYTX: "benchmarks.systems.raytx",
-    System.PLAIN_RAY: "benchmarks.systems.plain_ray",
-    System.FLOOR: "benchmarks.systems.floor",
-} | dict.fromkeys(ON_DBOS, "benchmarks.systems.dbos_workflow")
+# Modules in this package: by system, and for raytx by scenario
+_RUNNERS: dict[System | Scenario, str] = {
+    System.PLAIN_RAY: "systems.plain_ray",
+    System.FLOOR: "systems.floor",
+    System.POSTGRES: "smallbank.on_postgres",
+    System.POSTGRES_FUNCTIONS: "smallbank.on_postgres",
+    **dict.fromkeys(ON_DBOS, "systems.dbos_workflow"),
+    Scenario.SHOP: "systems.raytx",
+    Scenario.SMALLBANK: "smallbank.on_raytx",
+    Scenario.STEPS: "long_flows",
+    Scenario.FALL_ASLEEP: "sleepers",
+    Scenario.BESIDE_SLEEPERS: "sleepers",
+    Scenario.APPROVE: "sleepers",
+}
 
 
 class FailedRunError(Exception):
@@ -125,9 +134,9 @@ def _run(command: list[str], output: TextIO) -> int:
 
 
 def run(plan: Plan) -> Measured:
-    module = _RUNNERS[plan.system]
+    module = _RUNNERS.get(plan.system) or _RUNNERS[plan.scenario]
     # Imported here, since each system needs others: Ray would slow the floor down
-    measured: Measured = importlib.import_module(module).run(plan)
+    measured: Measured = importlib.import_module(f"benchmarks.{module}").run(plan)
     return measured
 
 

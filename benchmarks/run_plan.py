@@ -12,20 +12,34 @@ import msgspec
 
 ORDERS = 20_000
 CONCURRENCY = 1_024
+CUSTOMERS = 100_000
+
+
+class Scenario(StrEnum):
+    SHOP = "shop"
+    SMALLBANK = "smallbank"
+    STEPS = "steps"
+    # On a data location that outlasts the run: place sleepers, load the shop, approve them
+    FALL_ASLEEP = "fall-asleep"
+    BESIDE_SLEEPERS = "beside-sleepers"
+    APPROVE = "approve"
 
 
 class System(StrEnum):
     RAYTX = "raytx"
+    FLOW = "raytx-flow"
     PLAIN_RAY = "plain-ray"
     FLOOR = "floor"
     DBOS_SQLITE = "dbos-sqlite"
     DBOS_SQLITE_THREADS = "dbos-sqlite-threads"
     DBOS_POSTGRES = "dbos-postgres"
     DBOS_POSTGRES_THREADS = "dbos-postgres-threads"
+    POSTGRES = "postgres"
+    POSTGRES_FUNCTIONS = "postgres-functions"
 
 
 ON_DBOS = frozenset(system for system in System if system.startswith("dbos-"))
-ON_POSTGRES = frozenset({System.DBOS_POSTGRES, System.DBOS_POSTGRES_THREADS})
+ON_POSTGRES = frozenset(system for system in System if "postgres" in system)
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,10 +54,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         seed: of the orders and of simulated failures.
         settings: of the deployment, `NAME=VALUE` as `raytx up --set` takes them; for raytx only.
         rate_per_s: open loop with Poisson arrivals at this rate; 0: closed loop.
-        history: a data directory with transactions to continue from; "": a new one.
+        history: a data location with transactions to continue from; "": a new directory.
         kill: kill a shard with all orders open; closed loop, raytx only.
         further: orders placed after the measured ones on the same deployment, to see memory grow.
         scratch: directory for temporary data directories; "": the system's.
+        scenario: what an order is; the following attributes belong to one scenario each.
+        customers: of SmallBank.
+        zipf: the exponent of their popularity; 0: uniform.
+        steps: of each flow.
+        sleepers: how many flows sleep in `history`.
     """
 
     system: System = System.RAYTX
@@ -58,6 +77,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     kill: bool = False
     further: int = 0
     scratch: str = ""
+    scenario: Scenario = Scenario.SHOP
+    customers: int = CUSTOMERS
+    zipf: float = 0.0
+    steps: int = 0
+    sleepers: int = 0
 
 
 class Measured(msgspec.Struct, kw_only=True):

@@ -26,7 +26,7 @@ from rich.table import Table
 
 from benchmarks import orders
 from benchmarks.run_plan import Plan
-from benchmarks.stores import SHOP, BaselineStores
+from benchmarks.stores import FLOW_SHOP, SHOP, BaselineStores
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention
@@ -178,17 +178,17 @@ class Models:
             state.merge()
 
 
-def measure(count: int, group: int) -> dict[str, float]:
+def measure(count: int, group: int, app: str = SHOP) -> dict[str, float]:
     """Return the CPU time of an order in microseconds, by stage and for the models alone."""
     groups = -(-count // group)
     workload = orders.workload_of(Plan(orders=(WARM_UP_GROUPS + groups) * group, lines=LINES))
     with TemporaryDirectory(prefix="raytx-stages-") as data:
-        found = _staged(Path(data), workload, groups, group)
+        found = _staged(Path(data), app, workload, groups, group)
     return found | {MODELS: _modelled(workload, groups * group)}
 
 
-def _staged(data: Path, workload: Workload, groups: int, group: int) -> dict[str, float]:
-    with BaselineStores(data, lambda: time.time_ns() // 1_000_000) as stores:
+def _staged(data: Path, app: str, workload: Workload, groups: int, group: int) -> dict[str, float]:
+    with BaselineStores(data, lambda: time.time_ns() // 1_000_000, app=app) as stores:
         stores.seed(workload)
         stages = Stages(stores)
         for number in range(WARM_UP_GROUPS + groups):
@@ -215,9 +215,11 @@ def _modelled(workload: Workload, count: int) -> float:
 def main(
     count: Annotated[int, typer.Option("--orders", min=1, help="Measured orders.")] = 20_000,
     group: Annotated[int, typer.Option(min=1, max=OPEN_MAX, help="Orders per group.")] = 512,
+    *,
+    flow: Annotated[bool, typer.Option("--flow", help="Write the order as a Flow.")] = False,
 ) -> None:
     """Print the CPU time of an order by stage."""
-    found = measure(count, group)
+    found = measure(count, group, FLOW_SHOP if flow else SHOP)
     alone = found.pop(MODELS)
     table = Table("stage", "CPU us per order", box=None)
     for stage, cpu_us in (

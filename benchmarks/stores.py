@@ -33,6 +33,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.store import LogStore
 
 SHOP = "raytx.actors.shop:app"
+FLOW_SHOP = "raytx.actors.shop.flow:app"
 RUN = "direct"
 SHARD = 0
 DEADLINE_MS = 30_000
@@ -41,8 +42,10 @@ DEADLINE_MS = 30_000
 class BaselineStores:
     """The log and the four services, open for writing; `now_ms` is in the past for a history."""
 
-    def __init__(self, data: Path, now_ms: Callable[[], int], retention_ms: int = WEEK_MS) -> None:
-        self.app: App = load_app(SHOP)
+    def __init__(
+        self, data: Path, now_ms: Callable[[], int], retention_ms: int = WEEK_MS, app: str = SHOP
+    ) -> None:
+        self.app: App = load_app(app)
         self.now_ms = now_ms
         directory = DataDirectory(data)
         directory.prepare()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -22,16 +23,18 @@ from benchmarks.inspection import (
     select_value,
 )
 from benchmarks.orders import WEEK_MS
-from benchmarks.run_plan import Measured, Plan, data_directory
-from benchmarks.stores import SHOP
+from benchmarks.run_plan import Measured, Plan, System, data_directory
+from benchmarks.stores import FLOW_SHOP, SHOP
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.orchestrator.cli.main import parse_settings
 from raytx.orchestrator.client.client import Client, connect
-from raytx.orchestrator.core.settings import LogLevel, Settings
+from raytx.orchestrator.core.settings import LogLevel
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
 
@@ -50,10 +53,8 @@ def run(plan: Plan) -> Measured:
     """Run a plan, from the start of Ray to the audit."""
     with data_directory(plan) as data:
         began_ms, began_s = time.time_ns() // 1_000_000, time.perf_counter()
-        with connect(data, app=SHOP, settings=_settings(plan, data)) as client:
+        with deploy(plan, data, FLOW_SHOP if plan.system is System.FLOW else SHOP) as client:
             start_s = time.perf_counter() - began_s
-            # The client's connections log, too
-            configure_logging(CLIENT, data, LogLevel.WARNING, stderr=False)
             run_of = _Run(client, plan, data)
             measured = run_of.measure_kill() if plan.kill else run_of.measure_load()
             app = client.deployment.app
@@ -64,6 +65,35 @@ def run(plan: Plan) -> Measured:
             measured.figures |= {"start_s": start_s, "log_open_s": _log_open_s(data)}
             inspection.check_transport(measured, data, began_ms)
         return measured
+
+
+def deploy(plan: Plan, data: Path | str, app: str) -> Client:
+    """Start an embedded deployment with the plan's settings."""
+    place = place_at(data)
+    settings = parse_settings(plan.settings, place.settings())
+    open_max = max(settings.open_transactions_max, ROOM * plan.orders if plan.kill else 0)
+    settings = settings.model_copy(update={"open_transactions_max": open_max})
+    client = connect(data, app=app, settings=settings)
+    # The client's connections log, too
+    configure_logging(CLIENT, place.path, LogLevel.WARNING, stderr=False)
+    return client
+
+
+def metered(
+    client: Client, drive: Callable[[], Tally], counters: Iterable[str] = ()
+) -> tuple[Tally, Measured]:
+    """Measure the CPU time of a load by role, and the increase of some counters per order."""
+    statuses = partial(client.deployment.statuses, STATUS_S)
+    before, meter = MetricsWindow.between((), statuses()), Meter(statuses)
+    tally = drive()
+    meter.end_clients()
+    all_ended = wait_until_finished(place_at(client.deployment.data_dir), END_WAIT_S_MAX)
+    measured, after = summary(tally, meter.stop()), MetricsWindow.between((), statuses())
+    inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=all_ended)
+    for name in counters:
+        increase = (after.total(name) or 0) - (before.total(name) or 0)
+        measured.figures[f"{name}_per_order"] = increase / max(measured.orders, 1)
+    return tally, measured
 
 
 class _Run:
@@ -175,12 +205,6 @@ def _log_open_s(data: Path) -> float:
     began_s = time.perf_counter()
     LogStore(SqliteLogTables(DataDirectory(data).log_path, "opening"), "opening", WEEK_MS).close()
     return time.perf_counter() - began_s
-
-
-def _settings(plan: Plan, data: Path) -> Settings:
-    settings = parse_settings(plan.settings, DataDirectory(data).settings())
-    open_max = max(settings.open_transactions_max, ROOM * plan.orders if plan.kill else 0)
-    return settings.model_copy(update={"open_transactions_max": open_max})
 
 
 def last_prepared(data: Path, service: str) -> float:

@@ -97,10 +97,18 @@ def test_one_bad_run_spoils_the_result() -> None:
     assert "NOT VALID" not in shown(comparison, good)
 
 
-def shown(comparison: comparisons.Comparison, rounds: dict[str, list[Measured]]) -> str:
+def test_a_bad_run_before_or_after_the_rounds_spoils_the_result() -> None:
+    comparison, good = comparisons.floor(Plan()), {"raytx": [measured(2)], "floor": [measured(4)]}
+    once = {"approve": [measured(2, ok=False, approved_per_s=7.0)]}
+    assert to_json("floor", comparison, good, once)["ok"] is False
+    assert "approved_per_s" in shown(comparison, good, once)
+    assert "NOT VALID" in shown(comparison, good, once)
+
+
+def shown(comparison: comparisons.Comparison, *rounds: dict[str, list[Measured]]) -> str:
     console = Console(width=200)
     with console.capture() as captured:
-        console.print(render("floor", comparison, rounds, detailed=True))
+        console.print(render("floor", comparison, *rounds, detailed=True))
     return captured.get()
 
 
@@ -127,6 +135,9 @@ def test_every_comparison_shows_figures_that_are_named_right() -> None:
         comparisons.latency(plan, 1_000),
         comparisons.memory(plan),
         comparisons.recovery(plan),
+        comparisons.smallbank([plan]),
+        comparisons.steps(plan),
+        comparisons.sleepers(plan, 5, "without", "with"),
     ]
     for comparison in found:
         assert not comparison.base or comparison.base in comparison.sides
@@ -141,14 +152,14 @@ def test_every_comparison_shows_figures_that_are_named_right() -> None:
 
 def test_slower_systems_get_fewer_orders_with_as_many_in_flight() -> None:
     sides = comparisons.systems(
-        Plan(orders=20_000, warm_up=2_000, concurrency=64), [System.PLAIN_RAY], 3_000
+        Plan(orders=20_000, warm_up=2_000, concurrency=64), [System.PLAIN_RAY, System.FLOW], 3_000
     ).sides
     assert (
         sides["plain-ray"].orders,
         sides["plain-ray"].warm_up,
         sides["plain-ray"].concurrency,
     ) == (3_000, 300, 64)
-    assert sides["raytx"].orders == 20_000
+    assert sides["raytx"].orders == sides["raytx-flow"].orders == 20_000
 
 
 def test_raytx_is_not_one_of_the_others() -> None:
@@ -162,9 +173,9 @@ def test_raytx_is_not_one_of_the_others() -> None:
 
 def test_what_is_not_installed_is_named_and_left_out() -> None:
     told: list[str] = []
-    found = installed([System.PLAIN_RAY, *comparisons.OTHERS[1:]], told.append)
-    assert found[0] is System.PLAIN_RAY
-    assert len(found) + len(told) == 5
+    found = installed(comparisons.OTHERS, told.append)
+    assert found[:2] == [System.FLOW, System.PLAIN_RAY]
+    assert len(found) + len(told) == 6
     assert all("is left out" in why and "install" in why for why in told)
     assert missing(System.RAYTX) == ""
 

@@ -9,8 +9,9 @@ import pytest
 from benchmarks import stages
 
 
-def test_every_stage_of_committed_orders_is_measured() -> None:
-    found = stages.measure(20, 8)
+@pytest.mark.parametrize("app", [stages.SHOP, stages.FLOW_SHOP])
+def test_every_stage_of_committed_orders_is_measured(app: str) -> None:
+    found = stages.measure(20, 8, app)
     assert found.keys() == {
         "client",
         "shard",

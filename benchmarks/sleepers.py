@@ -1,0 +1,150 @@
+"""The shop beside sleeping flows, each of which holds stock and money until it is approved.
+
+Two data locations last for the whole comparison, and one of them gets the sleepers. Every measured
+run restarts one of them, warms it up and loads it. So the actors of both sides have the same past,
+and their memory includes nothing that the allocator has kept from placing the sleepers. The run
+that places them reports that separately, as `rss_growth`.
+
+After a start, services ask about their holds once, in the background. The measured load runs during
+those inquiries, which is the worst case. `orders_per_s_growth` of the placing run compares a load
+after its inquiries with one before the sleepers.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import psutil
+from msgspec.structs import replace
+
+from benchmarks import inspection, orders
+from benchmarks.inspection import MB, mark_invalid
+from benchmarks.orders import PATIENCE_S, WEEK_MS
+from benchmarks.run_plan import Measured, Plan, Scenario
+from benchmarks.stores import FLOW_SHOP
+from benchmarks.systems.raytx import STATUS_S, deploy, metered
+from raytx.actors.shop.flow import app, review
+from raytx.loadgen.workloads.workload import PLACE_ORDER
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.core.records import State
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import sleepers_of
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.transaction_log.reader import LogReader
+
+# Otherwise the inquiries after a start would begin only when a short load is over
+INQUIRE_AFTER_MS = 1_000
+POLL_S = 0.25
+WAIT_S_MAX = 600.0
+
+
+def run(plan: Plan) -> Measured:
+    plan = replace(plan, settings=[f"in_doubt_after_ms={INQUIRE_AFTER_MS}", *plan.settings])
+    place, began_s = place_at(plan.history), time.perf_counter()
+    if plan.scenario is Scenario.APPROVE:
+        return _approve(plan, place)
+    with deploy(plan, plan.history, FLOW_SHOP) as client:
+        start_s = time.perf_counter() - began_s
+        measured = _load(client, plan)
+        measured.figures["start_s"] = start_s
+        if plan.scenario is Scenario.FALL_ASLEEP:
+            measured.figures = _fall_asleep(client, plan, measured) if plan.sleepers else {}
+    if (asleep := _count(place)[0]) != plan.sleepers:
+        mark_invalid(measured, f"{asleep} flows are asleep instead of {plan.sleepers}")
+    return measured
+
+
+def _load(client: Client, plan: Plan) -> Measured:
+    """Warm up, then measure ordinary orders and the actors' memory after them."""
+    workload = orders.workload_of(plan)
+    orders.warm_up(client, workload, plan)
+    _, measured = metered(client, partial(orders.measure, client, workload, plan), ["inquiries"])
+    inspection.check_outcomes(measured, plan.orders)
+    for status in client.deployment.statuses(STATUS_S):
+        rss = psutil.Process(status["pid"]).memory_info().rss
+        measured.figures[f"rss_mb.{status['name']}"] = rss / MB
+    return measured
+
+
+def _fall_asleep(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
+    """Place the sleepers, and compare a load in the same processes with the one before them."""
+    seeding = replace(plan, orders=plan.sleepers, warm_up=0)
+    workload = orders.workload_of(seeding)
+    orders.warm_up(client, workload, seeding)
+
+    def submit(number: int) -> Any:
+        work = workload.work(number)
+        return client.submit(work.saga, work.input | {"review_ms": WEEK_MS}, key=work.key).waiting()
+
+    began_s = time.perf_counter()
+    _request_all(submit, range(plan.sleepers), plan.concurrency)
+    placed_s = time.perf_counter() - began_s
+    _wait_until(lambda: not _holds_tracked(client))
+    after = _load(client, plan)
+    if not after.ok:
+        mark_invalid(before, "; ".join(after.notes))
+    rss = [name for name in before.figures if name.startswith("rss_mb.")]
+    return {
+        "placed_per_s": plan.sleepers / placed_s,
+        "orders_per_s_growth": after.orders_per_s / before.orders_per_s,
+        **{n.replace("_mb", "_growth"): after.figures[n] / before.figures[n] for n in rss},
+    }
+
+
+def _approve(plan: Plan, place: Place) -> Measured:
+    """Approve all sleepers, wait until they have committed, and audit all runs on the location."""
+    with closing(place.read_log()) as log:
+        ids = sleepers_of(log, PLACE_ORDER, app.saga(PLACE_ORDER).version, plan.sleepers)
+    measured = Measured(ok=True, orders=len(ids), committed=0, wall_s=0.0)
+    if ids:
+        with deploy(plan, plan.history, FLOW_SHOP) as client:
+            began_s = time.perf_counter()
+            approve = partial(client.signal, review, {"approved": True})
+            _request_all(lambda one: approve(transaction=one), ids, plan.concurrency)
+            _wait_until(lambda: _count(place) == (0, 0))
+            measured.wall_s = time.perf_counter() - began_s
+        with closing(place.read_log()) as log:
+            states = log.rows_in("SELECT state FROM transactions WHERE txn IN", ids)
+        measured.committed = sum(state == State.COMMITTED for (state,) in states)
+        measured.figures = {
+            "committed": measured.committed,
+            "approved_per_s": measured.orders_per_s,
+        }
+    inspection.check_outcomes(measured, plan.sleepers)
+    inspection.check_audit(measured, place.path, app)
+    return measured
+
+
+def _request_all(request: Callable[[Any], Any], items: Iterable[Any], concurrency: int) -> None:
+    """Make a request for each item, with a limited number of answers outstanding."""
+    pending: deque[Any] = deque()
+    for item in items:
+        if len(pending) == concurrency:
+            pending.popleft().answer(PATIENCE_S)
+        pending.append(request(item))
+    for handle in pending:
+        handle.answer(PATIENCE_S)
+
+
+def _count(place: Place) -> tuple[int, int]:
+    """Return how many transactions are asleep, and how many others are open."""
+    with closing(LogReader(place.read_log())) as log:
+        return sum(log.sleeper_counts().values()), log.open_count()
+
+
+def _holds_tracked(client: Client) -> float | None:
+    return MetricsWindow.between((), client.deployment.statuses(STATUS_S)).total("held")
+
+
+def _wait_until(is_done: Callable[[], bool]) -> None:
+    until_s = time.monotonic() + WAIT_S_MAX
+    while not is_done():
+        if time.monotonic() > until_s:
+            raise TimeoutError(f"the deployment has not come to rest within {WAIT_S_MAX:.0f} s")
+        time.sleep(POLL_S)

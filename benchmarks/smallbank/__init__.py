@@ -1,0 +1,16 @@
+"""SmallBank (Alomari, Cahill, Fekete and Röhm, ICDE 2008), on raytx and on PostgreSQL.
+
+Every customer has a savings account and a checking account. The transactions are the paper's five
+and H-Store's SendPayment, with the mix and the amounts of BenchBase:
+
+    Amalgamate       15 %  moves all of one customer's money to another's checking account
+    Balance          15 %  reads both accounts
+    DepositChecking  15 %  adds 1.30 to the checking account
+    SendPayment      25 %  moves 5.00 between checking accounts; aborts if that is not covered
+    TransactSavings  15 %  takes 20.20 from the savings account; aborts if that is not covered
+    WriteCheck       15 %  takes 5.00 from the checking account, and a penalty of 1.00 if both
+                           accounts together do not cover it
+
+Customers are named by their numbers, so there is no table of names. Both systems get the same
+transactions. One that is not covered is a business abort: it is not retried, and is no commit.
+"""

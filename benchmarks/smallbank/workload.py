@@ -1,0 +1,82 @@
+"""SmallBank's transactions, and the checks of a run that both systems share."""
+
+from __future__ import annotations
+
+import random
+from itertools import accumulate
+from typing import NamedTuple
+
+from benchmarks.inspection import mark_invalid
+from benchmarks.run_plan import Measured, Plan
+from benchmarks.smallbank.app import NOT_COVERED, PENALTY_MINOR
+from raytx.loadgen.clients.measurements import Tally
+from raytx.loadgen.workloads.workload import Answer
+
+MIX = {
+    "amalgamate": 15,
+    "balance": 15,
+    "deposit_checking": 15,
+    "send_payment": 25,
+    "transact_savings": 15,
+    "write_check": 15,
+}
+AMOUNTS_MINOR = {
+    "deposit_checking": 130,
+    "send_payment": 500,
+    "transact_savings": 2_020,
+    "write_check": 500,
+}
+# Of each account
+OPENING_MINOR = 3_000_000
+# The transactions that bring money into the bank, or take it out
+_SIGNS = {"deposit_checking": 1, "transact_savings": -1, "write_check": -1}
+
+
+class Call(NamedTuple):
+    """One transaction. `other` differs from `customer`; only two kinds use it."""
+
+    kind: str
+    customer: int
+    other: int
+    amount_minor: int
+
+
+def calls_of(plan: Plan) -> list[Call]:
+    """Return the warm-up and the measured transactions of a plan."""
+    chance = random.Random(plan.seed)
+    # Popular customers are scattered, so that they share no page of a table or an index
+    customers = chance.sample(range(plan.customers), plan.customers)
+    weights = list(accumulate(rank**-plan.zipf for rank in range(1, plan.customers + 1)))
+    calls: list[Call] = []
+    for kind in chance.choices(list(MIX), list(MIX.values()), k=plan.warm_up + plan.orders):
+        (customer,) = (other,) = chance.choices(customers, cum_weights=weights)
+        while other == customer:
+            (other,) = chance.choices(customers, cum_weights=weights)
+        calls.append(Call(kind, customer, other, AMOUNTS_MINOR.get(kind, 0)))
+    return calls
+
+
+def check_run(
+    measured: Measured, plan: Plan, warm_up: Tally, tally: Tally, *, held_minor: int, penalties: int
+) -> None:
+    """Add the commit rate, and check the outcomes against the money that the accounts hold."""
+    business = tally.orders.aborted_by_code[NOT_COVERED]
+    conflicts = measured.orders - measured.committed - business
+    measured.figures |= {
+        "commits_per_s": measured.committed / measured.wall_s,
+        "business_aborts": float(business),
+        "conflict_aborts": float(conflicts),
+        "in_flight": float(plan.concurrency),
+    }
+    if measured.orders != plan.orders:
+        mark_invalid(measured, f"{measured.orders} of {plan.orders} transactions have an outcome")
+    if conflicts:
+        mark_invalid(measured, f"transactions were aborted: {dict(tally.orders.aborted_by_code)}")
+    expected_minor = 2 * plan.customers * OPENING_MINOR - penalties * PENALTY_MINOR
+    for kind, sign in _SIGNS.items():
+        commits = sum(one.of(kind).outcomes[Answer.COMMITTED] for one in (warm_up, tally))
+        expected_minor += sign * commits * AMOUNTS_MINOR[kind]
+    if held_minor != expected_minor:
+        mark_invalid(
+            measured, f"the accounts hold {held_minor}, but the commits add up to {expected_minor}"
+        )

@@ -1,0 +1,128 @@
+"""SmallBank does the same on both systems, and its checks notice money that is lost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import ExitStack, closing
+
+import psycopg
+import pytest
+
+from benchmarks.comparisons import BenchmarkOptions, Preparation
+from benchmarks.run_plan import Measured, Plan, System
+from benchmarks.smallbank import on_postgres
+from benchmarks.smallbank.app import NOT_COVERED, app
+from benchmarks.smallbank.on_raytx import openings, work_of
+from benchmarks.smallbank.workload import MIX, OPENING_MINOR, Call, calls_of, check_run
+from raytx.actors.runtime.store_reader import StoreReader
+from raytx.loadgen.clients.measurements import Tally
+from raytx.loadgen.workloads.workload import Answer
+from raytx.orchestrator.core.messages import OutcomeStatus
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.engines import place_at
+from unit.shop.shop_in_process import Shop
+
+# Each call, and whether it commits; the first empties customer 0
+CALLS = [
+    (Call("amalgamate", 0, 1, 0), True),
+    (Call("balance", 0, 1, 0), True),
+    (Call("send_payment", 0, 1, 500), False),
+    (Call("transact_savings", 0, 1, 2_020), False),
+    (Call("write_check", 0, 1, 500), True),
+    (Call("deposit_checking", 0, 1, 130), True),
+    (Call("send_payment", 1, 0, 500), True),
+    (Call("transact_savings", 1, 0, 2_020), True),
+    (Call("write_check", 1, 0, 500), True),
+]
+BALANCES = {
+    "savings": [0, OPENING_MINOR - 2_020],
+    "checking": [-600 + 130 + 500, 3 * OPENING_MINOR - 1_000],
+}
+
+
+def test_the_transactions_on_raytx(tmp_path) -> None:
+    with closing(Shop(tmp_path, app)) as bank:
+        for work in openings(2):
+            bank.submit(work.key, work.saga, work.input)
+        for number, (call, commits) in enumerate(CALLS):
+            work = work_of(number, call)
+            outcome = bank.submit(work.key, work.saga, work.input)
+            assert outcome.code == ("" if commits else NOT_COVERED)
+            assert (outcome.status is OutcomeStatus.COMMITTED) is commits
+    for name, balances in BALANCES.items():
+        snapshot = place_at(tmp_path).read_service(name)
+        with closing(StoreReader(snapshot, app.by_service[name].audit)) as store:
+            assert dict(store.state().items()) == dict(zip("01", balances, strict=True))
+            assert store.audit().totals == {
+                f"{name}_minor": sum(balances),
+                f"{name}_penalties": name == "checking",
+            }
+
+
+@pytest.mark.parametrize("system", [System.POSTGRES, System.POSTGRES_FUNCTIONS])
+def test_the_transactions_on_postgresql(system: System, postgres) -> None:
+    database = system.value.replace("-", "_") + "_smallbank"
+    with psycopg.connect(postgres.url, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {database}")
+    url = psycopg.conninfo.make_conninfo(postgres.url, dbname=database)
+    on_postgres.create_tables(url, 2)
+    with closing(on_postgres.Teller(url, system)) as teller:
+        results = [teller.run(call) for call, _ in CALLS]
+    assert [result != on_postgres.ABORTED for result in results] == [ok for _, ok in CALLS]
+    assert results.count(on_postgres.OVERDRAWN) == 1
+    with psycopg.connect(url) as connection:
+        for name, balances in BALANCES.items():
+            rows = connection.execute(f"SELECT balance FROM {name} ORDER BY id").fetchall()
+            assert [balance for (balance,) in rows] == balances
+
+
+@pytest.mark.parametrize(("zipf", "top_share"), [(0.0, 0.012), (0.99, 0.189)])
+def test_the_mix_and_the_skew(zipf: float, top_share: float) -> None:
+    plan = Plan(orders=10_000, customers=100, zipf=zipf)
+    calls = calls_of(plan)
+    assert calls == calls_of(plan)
+    assert all(call.customer != call.other for call in calls)
+    kinds = Counter(call.kind for call in calls)
+    assert {kind: count / 100 for kind, count in kinds.items()} == pytest.approx(MIX, abs=1.5)
+    ((_, most),) = Counter(call.customer for call in calls).most_common(1)
+    assert most / len(calls) == pytest.approx(top_share, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("missing_minor", "code", "note"),
+    [(0, NOT_COVERED, ""), (1, NOT_COVERED, "the accounts hold"), (0, "E_TIMEOUT", "E_TIMEOUT")],
+)
+def test_lost_money_and_other_aborts_make_a_run_invalid(
+    missing_minor: int, code: str, note: str
+) -> None:
+    warm_up, tally = Tally(frozenset(MIX)), Tally(frozenset(MIX))
+    warm_up.of("deposit_checking").add(Answer.COMMITTED, "")
+    tally.of("write_check").add(Answer.COMMITTED, "")
+    tally.of("transact_savings").add(Answer.ABORTED, code)
+    measured = Measured(ok=True, orders=2, committed=1, wall_s=0.5)
+    held_minor = 4 * OPENING_MINOR + 130 - 600 - missing_minor
+    plan = Plan(orders=2, customers=2)
+    check_run(measured, plan, warm_up, tally, held_minor=held_minor, penalties=1)
+    assert (measured.ok, measured.value("commits_per_s")) == (not note, 2)
+    assert note in "".join(measured.notes)
+
+
+def test_each_system_runs_with_its_best_number_in_flight() -> None:
+    best, tried = {System.RAYTX: 1_024, System.POSTGRES: 4}, []
+
+    def run(plan: Plan) -> Measured:
+        tried.append(plan.concurrency)
+        rate = min(plan.concurrency / best[plan.system], best[plan.system] / plan.concurrency)
+        return Measured(ok=True, orders=1, committed=1, wall_s=1, figures={"commits_per_s": rate})
+
+    def sides(only: System) -> dict[str, int]:
+        with ExitStack() as undo:
+            asked = BenchmarkOptions(only=(only,))
+            preparation = Preparation(Plan(), asked, progress=lambda _: None, undo=undo, run=run)
+            found = preparation.comparison("smallbank").sides
+        return {name: plan.concurrency for name, plan in found.items()}
+
+    assert sides(System.POSTGRES) == {"raytx": 1_024, "postgres": 4}
+    assert tried == [64, 256, 1_024, 2, 4, 8]
+    with pytest.raises(DefiniteError, match="does not run on plain-ray; it has postgres, "):
+        sides(System.PLAIN_RAY)
