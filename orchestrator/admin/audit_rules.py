@@ -138,7 +138,8 @@ _ROWS: Final[Mapping[Role, Mapping[State, frozenset[str]]]] = {
     Role.HELD: {
         **_PREPARED_STEP,
         State.PREPARING: frozenset({"PREPARED"}),
-        State.ABORTING: frozenset({"PREPARED", "ROLLED_BACK"}),
+        # An inquiry can roll back a cancelled sleeper before its wake protects the row from purges.
+        State.ABORTING: _NO_ROW | {"PREPARED", "ROLLED_BACK"},
         State.ABORTED: frozenset({"ROLLED_BACK"}),
     },
     Role.ABANDONED: {**_PREPARED_STEP, State.COMMITTING: _UNDOING, State.COMMITTED: _NO_HOLD},

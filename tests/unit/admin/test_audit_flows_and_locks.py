@@ -149,6 +149,7 @@ class Case:
         ("ship", "preparing", "van:book.2=PREPARED"),
         ("ship", "preparing", "van:book.2=PREPARED north:add=OLD south:add=LOCKED"),
         ("ship", "committing", "post:book=PREPARED van:book.2=PREPARED north:add=LOCKED"),
+        ("ship", "aborting", ""),
         ("ship", "committed", SHIPPED),
         ("ship", "committed", f"post:book=ROLLED_BACK {SHIPPED}"),
         ("ship", "committed", f"south:add=ROLLED_BACK south:add.2=ROLLED_BACK {SHIPPED}"),
