@@ -250,7 +250,7 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
         placeholder=_EXAMPLES.get(form, ""),
         is_nullable=is_nullable and (is_required or kind != "secret"),
         may_be_empty=may_be_empty,
-        is_required=is_required and not is_nullable and not may_be_empty,
+        is_required=is_required and not is_nullable,
     )
 
 

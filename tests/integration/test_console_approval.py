@@ -1,0 +1,76 @@
+"""An operator approves one flow in the console and cancels another, on a real deployment."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from integration.console_browser import (
+    CHROMIUM,
+    PHONE,
+    opened_page,
+    running_browser,
+    running_console,
+)
+from integration.shop import running
+from raytx import OutcomeKind, Settings
+from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from unit.cli.test_operate import run
+from unit.console import market
+
+pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
+]
+WAIT_S = 60
+
+
+def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_path):
+    data = tmp_path / "data"
+
+    def command(*arguments):
+        result = run(*arguments, "--data", data, "--json")
+        assert result.exit_code == 0, result.output
+        return json.loads(result.stdout)
+
+    with running(data, market.PATH, Settings(shards=1)) as client:
+        first, second = (
+            client.submit(market.checkout, market.Order(order_id=key), key=key) for key in "ab"
+        )
+        approved, cancelled = (one.waiting().answer(WAIT_S).transaction for one in (first, second))
+        status = command("status")
+        assert (status["open"], status["healthy"], status["advice"]) == (0, True, [])
+        assert status["sleeping"] == [{"saga": "checkout", "version": 1, "transactions": 2}]
+        assert command("top", "--every", "0.1")["totals"]["sleeping"] == 2
+        report = audit(data, market.app)
+        assert (report.examples, report.sleeping) == ([], 2)
+
+        with (
+            running_console(data) as url,
+            running_browser() as browser,
+            opened_page(browser, url) as page,
+        ):
+            page.set_viewport_size(PHONE)
+            page.goto("/waiting")
+            page.locator("tr", has_text=approved).get_by_role("link", name="Send event").click()
+            page.get_by_label("Yes").check()
+            assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+            page.get_by_role("button", name="Send approval").click()
+            page.locator("h1 .state-committed").wait_for()
+        assert first.outcome(WAIT_S).value == market.Label(tracking="VAN-a")
+        (event,) = command("show", approved)["flow"]["events"]
+        assert (event["sender"], event["body"]["approved"]) == ("console", True)
+
+        assert command("cancel", "--saga", "checkout", "--yes")["transactions"] == []
+        assert command("cancel", "--sleeping", "--yes")["counts"] == {"done": 1}
+        assert second.outcome(WAIT_S).status is OutcomeKind.ABORTED
+        command_line = run("watch", cancelled, "--data", data, "--for", WAIT_S)
+        assert "ended" in command_line.stdout
+        assert command("show", cancelled)["flow"]["stages"][-1]["woken_by"] == "cancel"
+        assert wait_until_finished(DataDirectory(data), WAIT_S)
+    report = audit(data, market.app)
+    assert (report.examples, report.committed, report.aborted, report.locks) == ([], 1, 1, 0)
