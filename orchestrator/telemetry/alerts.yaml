@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} transactions are parked ({{ $labels.deployment }})"
-          description: "A step failed for longer than its budget, or contradicts its ledger. `raytx list --parked` says which and why."
+          description: "A step failed for longer than its budget, or contradicts its ledger, or a flow's function failed after a wait. `raytx list --parked` says which and why."
       - alert: RaytxActorNotServing
         expr: max by (deployment, actor) (ray_raytx_serving) == 0
         for: 1m
@@ -54,7 +54,7 @@ groups:
           description: "Their reservations stay in place until their shard answers. Check that every shard is serving."
       - alert: RaytxFailing
         expr: >-
-          sum by (deployment) (rate(ray_raytx_transactions_total{code=~"E_TIMEOUT|E_SERVICE_UNAVAILABLE|E_UNAVAILABLE|E_DISK_FULL|E_BUILDER_FAILED"}[5m]))
+          sum by (deployment) (rate(ray_raytx_transactions_total{code=~"E_TIMEOUT|E_SERVICE_UNAVAILABLE|E_UNAVAILABLE|E_DISK_FULL|E_BUILDER_FAILED|E_FLOW_FAILED|E_REPLAY"}[5m]))
           / sum by (deployment) (rate(ray_raytx_transactions_total[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
@@ -89,6 +89,13 @@ groups:
         annotations:
           summary: "Decisions on {{ $labels.saga }} take {{ $value | humanize }} ms at the 99th percentile ({{ $labels.deployment }})"
           description: "The panels of steps, appends and commits show where the time goes."
+      - alert: RaytxLockWaits
+        expr: histogram_quantile(0.99, sum by (deployment, le, service) (rate(ray_raytx_lock_wait_ms_bucket_total[5m]))) > 5000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Steps at {{ $labels.service }} wait {{ $value | humanize }} ms for locks at the 99th percentile ({{ $labels.deployment }})"
+          description: "A key is heavily contended, or its holders are slow. `raytx status` names the keys and their holders."
       - alert: RaytxSlowDisk
         expr: histogram_quantile(0.99, sum by (deployment, le, actor) (rate(ray_raytx_commit_ms_bucket_total[5m]))) > 500
         for: 5m

@@ -20,6 +20,9 @@ tests:
       - {series: 'ray_raytx_commit_ms_bucket_total{actor="log",le="3"}', values: '0+100x80'}
       - {series: 'ray_raytx_commit_ms_bucket_total{actor="log",le="+Inf"}', values: '0+100x80'}
       - {series: 'ray_raytx_timeouts_total{actor="shard-0",service="payment"}', values: '0+1x80'}
+      - {series: 'ray_raytx_lock_wait_ms_bucket_total{actor="service-wallet",service="wallet",le="30"}', values: '0+100x80'}
+      - {series: 'ray_raytx_lock_wait_ms_bucket_total{actor="service-wallet",service="wallet",le="+Inf"}', values: '0+100x80'}
+      - {series: 'ray_raytx_transactions_total{actor="shard-0",saga="order",outcome="aborted",code="E_WAIT_TIMEOUT"}', values: '0+500x80'}
     alert_rule_test:
       - {eval_time: 19m, alertname: RaytxParked}
       - {eval_time: 19m, alertname: RaytxActorNotServing}
@@ -31,6 +34,7 @@ tests:
       - {eval_time: 19m, alertname: RaytxServiceTimeouts}
       - {eval_time: 19m, alertname: RaytxBreakerOpen}
       - {eval_time: 19m, alertname: RaytxSlow}
+      - {eval_time: 19m, alertname: RaytxLockWaits}
       - {eval_time: 19m, alertname: RaytxSlowDisk}
       - {eval_time: 19m, alertname: RaytxDiskLow}
       - {eval_time: 19m, alertname: RaytxFenced}
@@ -57,6 +61,9 @@ tests:
       - {series: 'ray_raytx_commit_ms_bucket_total{actor="log",le="+Inf"}', values: '0+100x80'}
       - {series: 'ray_raytx_timeouts_total{actor="shard-0",service="payment"}', values: '0+30x80'}
       - {series: 'ray_raytx_fenced_total{actor="shard-0"}', values: '0+15x80'}
+      - {series: 'ray_raytx_lock_wait_ms_bucket_total{actor="service-wallet",service="wallet",le="5000"}', values: '0+0x80'}
+      - {series: 'ray_raytx_lock_wait_ms_bucket_total{actor="service-wallet",service="wallet",le="10000"}', values: '0+10x80'}
+      - {series: 'ray_raytx_lock_wait_ms_bucket_total{actor="service-wallet",service="wallet",le="+Inf"}', values: '0+10x80'}
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"}) by (alertname)
         eval_time: 15m
@@ -71,6 +78,7 @@ tests:
           - {labels: '{alertname="RaytxServiceTimeouts"}', value: 1}
           - {labels: '{alertname="RaytxBreakerOpen"}', value: 1}
           - {labels: '{alertname="RaytxSlow"}', value: 1}
+          - {labels: '{alertname="RaytxLockWaits"}', value: 1}
           - {labels: '{alertname="RaytxSlowDisk"}', value: 1}
           - {labels: '{alertname="RaytxDiskLow"}', value: 1}
           - {labels: '{alertname="RaytxFenced"}', value: 1}
