@@ -80,7 +80,7 @@ def test_pages_update_themselves_without_disturbing_the_reader(site, address, br
         page.locator(".connection-lost").wait_for()
         assert (
             page.evaluate("document.activeElement.getAttribute('href')")
-            == "/transactions?state=open"
+            == "/transactions?state=open&sleeping=no"
         )
         page.get_by_role("button", name="Pause updates").click()
         seen = len(fetched)

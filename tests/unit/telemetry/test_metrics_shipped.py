@@ -24,7 +24,7 @@ from raytx.orchestrator.telemetry.metric_names import (
     described,
 )
 from raytx.orchestrator.telemetry.prometheus import TARGETS
-from raytx.orchestrator.transaction_log import metrics as log_meter
+from raytx.orchestrator.transaction_log import actor as log_meter
 
 OWN = RAY_PREFIX + PREFIX
 NAMED = re.compile(rf"\b{OWN}(\w+)\b(?:\{{([^}}]*)\}})?")
