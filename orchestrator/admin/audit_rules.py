@@ -208,11 +208,7 @@ def plan_of(app: App, stored: StoredTransaction, voted: FlowRecords | None = Non
     deployed = (
         {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
     )
-    if not stored.flow.stages:
-        if deployed is None and State.ABORTING in _PATHS[stored.state]:
-            return None
-        return Plan(begun.saga, steps | (deployed or {}), serializable)
-    logged = _logged(stored.flow.stages[0].after_abort, Role.AFTER_ABORT)
+    logged = _logged(begun.after_abort, Role.AFTER_ABORT)
     for name, one in (logged | (deployed or {})).items():
         is_certain = name in logged and (deployed is None or name in deployed)
         steps.setdefault(name, one if is_certain else one._replace(role=Role.MAYBE_AFTER_ABORT))

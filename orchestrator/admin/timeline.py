@@ -422,7 +422,7 @@ def _steps(
         if (saga.name, saga.version) == (begun.saga, begun.version)
         for step in saga.steps
     ]
-    logged = _flow_steps(stored.flow, stored.decided) if stored.flow else []
+    logged = _flow_steps(stored.begun, stored.flow, stored.decided) if stored.flow else []
     # Two executions of a flow may have run the same step name at different services.
     views = {(one.step, one.service): one for one in (*logged, *defined)}
     has_committed = stored.state in (State.COMMITTING, State.COMMITTED)
@@ -454,7 +454,7 @@ def _steps(
     return _in_flow_order(found, stored.flow, begun.began_ms) if stored.flow else found
 
 
-def _flow_steps(records: FlowRecords, decided: Decided | None) -> list[StepView]:
+def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> list[StepView]:
     """Return a flow's steps as the log has them, which outlasts their ledger rows."""
     end = (decided and decided.flow) or FlowEnd()
     answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
@@ -486,7 +486,7 @@ def _flow_steps(records: FlowRecords, decided: Decided | None) -> list[StepView]
         ),
         *(view(step, abandoned=is_abandoned(step)) for step in end.locking),
         *(view(step, after_commit=True) for step in end.performs),
-        *(view(step, after_abort=True) for stage in records.stages for step in stage.after_abort),
+        *(view(step, after_abort=True) for step in begun.after_abort),
     ]
 
 

@@ -64,6 +64,7 @@ from raytx.orchestrator.core.records import (
     DueSleeper,
     Ended,
     FlowRecords,
+    LoggedStep,
     Parked,
     Pauses,
     Record,
@@ -532,7 +533,11 @@ class Coordinator:
     ) -> Transaction:
         wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
-        flow = FlowProgress(FlowRecords()) if isinstance(saga, Flow) else None
+        flow: FlowProgress | None = None
+        after_abort: tuple[LoggedStep, ...] = ()
+        if isinstance(saga, Flow):
+            flow = FlowProgress(FlowRecords())
+            after_abort = tuple(LoggedStep(s.name, s.service, s.operation) for s in saga.steps)
         begun = Begun(
             self._new_id(partition),
             request.key,
@@ -546,6 +551,7 @@ class Coordinator:
             business_key,
             request.traceparent,
             flow is not None,
+            after_abort,
         )
         txn = Transaction(begun, saga, self._open.epochs[partition], flow)
         txn.deadline_ms = self._call.now_ms + duration_ms

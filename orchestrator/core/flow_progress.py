@@ -5,7 +5,7 @@ Nothing here runs the flow's function: the log names every step that has to be f
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -93,7 +93,7 @@ class FlowProgress:
             for step in stage.steps:
                 yield logged_step(step, stage.number)
 
-    def finish(self, decided: Decided, *, is_deployed: bool) -> list[StagedStep]:
+    def finish(self, decided: Decided, after_abort: Iterable[LoggedStep]) -> list[StagedStep]:
         """Stop the function, and return the steps that a decision adds to the logged ones."""
         self.stop()
         stages, end = self.records.stages, decided.flow or FlowEnd()
@@ -108,8 +108,8 @@ class FlowProgress:
         added = [logged_step(step, UNLOGGED) for step in end.locking]
         if decided.decision is Decision.COMMIT:
             added += [_performed(step, after_commit=True) for step in end.performs]
-        elif stages and not is_deployed:
-            added += [_performed(step, after_commit=False) for step in stages[0].after_abort]
+        else:
+            added += [_performed(step, after_commit=False) for step in after_abort]
         return added
 
     def committed(self, decided: Decided, number: int, *, applied: bool) -> OutcomeMessage:

@@ -22,7 +22,7 @@ from raytx.orchestrator.core.records import (
     StepAnswer,
 )
 from raytx.orchestrator.core.retry import FINISH_RETRY
-from raytx.orchestrator.core.saga import RollbackOrder, Step
+from raytx.orchestrator.core.saga import RollbackOrder
 from raytx.orchestrator.core.tx import Abort, Ask, Asked, FlowError, FlowStep, Tx, WaitFor
 from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, NoEventLoop
 from raytx.orchestrator.errors import ErrorCode
@@ -253,7 +253,6 @@ class FlowRun:
                 f"a flow has at most {FLOW_STAGES_MAX} stages: run steps together with tx.gather",
                 site,
             )
-        is_first = number == 0
         record = Staged(
             self._begun.transaction,
             number,
@@ -261,8 +260,7 @@ class FlowRun:
             self._answers.get(number - 1, []),
             steps,
             wait,
-            is_first and self._flow.rollback_order is RollbackOrder.REVERSED,
-            [_after_abort(step) for step in self._flow.steps] if is_first else [],
+            number == 0 and self._flow.rollback_order is RollbackOrder.REVERSED,
         )
         self.stages.append(record)
         self._position += 1
@@ -354,10 +352,6 @@ def _logged(step: FlowStep) -> LoggedStep:
 def _performed(step: FlowStep) -> LoggedStep:
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
     return LoggedStep(step.name, step.service, step.operation, b"", policy, step.request)
-
-
-def _after_abort(step: Step) -> LoggedStep:
-    return LoggedStep(step.name, step.service, step.operation)
 
 
 def _identity(step: LoggedStep) -> tuple[str, str, str, bytes]:

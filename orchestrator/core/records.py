@@ -32,6 +32,20 @@ class State(IntEnum):
     ABORTED = 4
 
 
+class LoggedStep(Wire, frozen=True):
+    """A step of a flow: enough to finish it, and to check a replay, without the flow's function."""
+
+    name: str
+    service: str
+    operation: str
+    # Of operation and request; empty where `request` is given
+    fingerprint: bytes = b""
+    # None: the default
+    finish_retry: RetryPolicy | None = None
+    # Only for a step after the commit, msgpack
+    request: bytes = b""
+
+
 class Begun(Wire, frozen=True, tag="begun"):
     """Binds a key to a transaction; durable before the first prepare leaves."""
 
@@ -52,20 +66,8 @@ class Begun(Wire, frozen=True, tag="begun"):
     traceparent: str = ""
     # Its steps are in its own records, not in the app's definition
     is_flow: bool = False
-
-
-class LoggedStep(Wire, frozen=True):
-    """A step of a flow: enough to finish it, and to check a replay, without the flow's function."""
-
-    name: str
-    service: str
-    operation: str
-    # Of operation and request; empty where `request` is given
-    fingerprint: bytes = b""
-    # None: the default
-    finish_retry: RetryPolicy | None = None
-    # Only for a step after the commit, msgpack
-    request: bytes = b""
+    # A flow's steps after an abort, so that they are parked and not lost if its version is missing
+    after_abort: tuple[LoggedStep, ...] = ()
 
 
 class StepAnswer(Wire, frozen=True):
@@ -89,9 +91,8 @@ class Staged(Wire, frozen=True, tag="stage"):
     answers: list[StepAnswer]
     steps: list[LoggedStep]
     wait: FlowWait | None = None
-    # These two only in stage 0, so that a flow can be cancelled when its version is missing
+    # Only in stage 0, so that a flow can be cancelled when its version is missing
     reversed_rollback: bool = False
-    after_abort: list[LoggedStep] = []  # noqa: RUF012
 
 
 class Woken(Wire, frozen=True, tag="woken"):

@@ -241,7 +241,7 @@ class Transaction(msgspec.Struct, eq=False):
             self.steps = {name: p for name, p in self.steps.items() if not p.step.after_commit}
             added += self.saga.abort_performs if self.saga else ()
         if self.flow is not None:
-            added += self.flow.finish(decided, is_deployed=self.saga is not None)
+            added += self.flow.finish(decided, () if self.saga else self.begun.after_abort)
         self.steps |= {one.name: StepProgress(one) for one in added if one.name not in self.steps}
         self.unfinished = len(self.steps)
         self.performs_waiting = sum(p.step.is_performed for p in self.steps.values())

@@ -81,16 +81,7 @@ OPERATIONS = {"take": "add", "give": "add", "sorry": "tell"}
 
 # The post refuses, the van accepts, and the flow sleeps
 STAGES = [
-    Staged(
-        "",
-        0,
-        1,
-        [],
-        [LoggedStep("book", "post", "book")],
-        None,
-        False,
-        [LoggedStep("sorry", "post", "tell")],
-    ),
+    Staged("", 0, 1, [], [LoggedStep("book", "post", "book")]),
     Staged("", 1, 2, [StepAnswer("book", code="FULL")], [LoggedStep("book.2", "van", "book")]),
     Staged("", 2, 3, [StepAnswer("book.2")], [], FlowWait("approval", "", 3, 99)),
 ]
@@ -112,8 +103,9 @@ class Case:
         if state.startswith("commit"):
             decided = Decided(id_of(1), Decision.COMMIT, 5, execution=EXECUTION)
             decided = replace(decided, commits=["book.2", "add"], flow=END) if is_flow else decided
+        after_abort = (LoggedStep("sorry", "post", "tell"),) * is_flow
         self.log.records[id_of(1)] = StoredTransaction(
-            Begun(id_of(1), "key", b"", saga, 1, b"", BEGAN_MS, 0, 0, is_flow=is_flow),
+            Begun(id_of(1), "key", b"", saga, 1, b"", BEGAN_MS, 0, 0, "", "", is_flow, after_abort),
             State[state.upper()],
             decided,
             flow=FlowRecords(STAGES[:stages]) if is_flow else None,

@@ -281,3 +281,22 @@ def test_an_open_breaker_does_not_refuse_a_flow() -> None:
     bench.tick(6_000)
     assert bench.core.breakers["stock"].state != "closed"
     assert bench.said(bench.submit()) is None
+
+
+@pytest.mark.parametrize("is_decided", [False, True])
+def test_a_step_after_the_abort_of_a_flow_without_stages_waits_for_its_version(
+    is_decided: bool,
+) -> None:
+    async def locks_only(tx, order) -> None:
+        await add(tx, order.n)
+
+    flow = flow_of(locks_only, steps=[SORRY])
+    bench = FlowBench(flow)
+    bench.silent = {"sorry"} if is_decided else {"add"}
+    bench.submit(n=-1)
+    bench.silent = set()
+    bench.restart(flow_of(locks_only, version=2))
+    bench.cancel()
+    assert bench.marks() == [("sorry", "E_UNKNOWN_SAGA")]
+    bench.restart(flow)
+    assert (bench.sent[-1].step, bench.stored().state) == ("sorry", State.ABORTED)
