@@ -15,6 +15,7 @@ from integration.shop import SETTLE_S, running
 from raytx import Client, IndefiniteError, Settings, connect
 from raytx.orchestrator.cli.main import build_cli
 from raytx.orchestrator.core.settings import Transport
+from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.serve import create_app
 from unit.client.market import YES, Order, approval, place_order
 from unit.serve.test_webhooks import SECRET, receiver  # noqa: F401 - a fixture
@@ -93,7 +94,7 @@ async def test_a_flow_over_http_ends_with_a_webhook(client: Client, receiver: An
         ) as http,
     ):
         async with asyncio.timeout(SETTLE_S):
-            while notes.read_note("webhooks") is None:
+            while notes.read_note(WEBHOOKS) is None:
                 await asyncio.sleep(0.01)
         headers = {"Idempotency-Key": "http"}
         response = await http.post("/v1/sagas/place/transactions", json={}, headers=headers)

@@ -191,6 +191,12 @@ def test_a_handle_outlasts_weeks_of_sleep_and_crashes(market: Market) -> None:
     market.client.signal(approval, YES, key="k")
     assert market.wait(handle).committed
 
+    # As a webhook asks for it: the flow began before the retention period, but ended within it
+    market.run(30_000)
+    later = market.wait(market.client.lookup(transaction=handle.transaction))
+    assert (later.results, later.results_missing) == (handle.outcome(0).results, False)
+    assert (list(later.results), later.value) == (["pay"], {"total_fee": "0"})
+
 
 def test_each_bad_event_has_its_own_error(market: Market) -> None:
     def code(event: Any = "approval", body: Any = YES, **more: Any) -> str:
