@@ -12,6 +12,7 @@ from raytx.orchestrator.core.messages import (
     Command,
     CommandBatch,
     Kind,
+    LockWait,
     OutcomeBatch,
     OutcomeMessage,
     OutcomeStatus,
@@ -24,7 +25,7 @@ from raytx.orchestrator.core.records import AppendRequest, Decided, Decision, Ep
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.testing import Options, Simulator, Workload
 from raytx.orchestrator.testing.simulation import schedule
-from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase
+from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase, Deadlocks
 
 Sent = tuple[str, bytes]
 
@@ -98,6 +99,20 @@ def test_a_needless_message_or_wait_is_reported(history: list, text: str) -> Non
 )
 def test_a_retry_or_wait_with_a_reason_is_not(history: list) -> None:
     assert reported(history) == ""
+
+
+def test_only_a_cycle_of_waits_that_lasts_is_a_deadlock() -> None:
+    deadlocks = Deadlocks()
+
+    def waits(waiter: str, holder: str, now_ms: int, execution: int = 1) -> set[str]:
+        lock = LockWait("key", holder)
+        reply = Reply(waiter, "s", Kind.PREPARE, 1, Status.WORKING, execution=execution, lock=lock)
+        return set(deadlocks.waits(reply, now_ms))
+
+    assert waits("a", "b", 0) == waits("b", "a", 0) == waits("a", "b", 5_000) == set()
+    assert waits("b", "a", 5_000, execution=2) == set()
+    assert waits("b", "a", 5_000) == {"a", "b"}
+    assert waits("b", "a", 9_000) == set()
 
 
 def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
+from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ from raytx.orchestrator.core.messages import (
     Kind,
     OutcomeBatch,
     OutcomeStatus,
+    Reply,
     ReplyBatch,
     Status,
 )
@@ -29,6 +31,8 @@ from raytx.orchestrator.errors import ErrorCode
 SILENCE_MS_MAX = 100
 # A call may need one poll for each result that misses it
 POLLS_PER_MESSAGE_MAX = 2
+# Several repeats of a wound, after the restart of any process
+DEADLOCK_MS_MAX = 4_000
 COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
 REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
@@ -134,7 +138,9 @@ class CalmPhase:
             elif isinstance(record, Ended):
                 self._open.discard(record.transaction)
             elif isinstance(record, Staged) and record.wait is not None:
-                self.disturbed = True
+                # Its callers poll from now on
+                self._waiting.add((record.transaction, ""))
+                self._slow.add((record.transaction, ""))
 
     def _commands(self, body: bytes) -> None:
         for command in COMMANDS.decode(body).commands:
@@ -180,3 +186,26 @@ class CalmPhase:
     def _needless(self, text: str) -> None:
         if not self.disturbed:
             self._report(f"without any fault, {text}")
+
+
+class Deadlocks:
+    """Finds cycles of lock waits that outlast the faults, which a deadline would hide."""
+
+    def __init__(self) -> None:
+        # By waiter, its execution and the holder: when that wait was first and last reported
+        self._waits: dict[tuple[str, int, str], tuple[int, int]] = {}
+
+    def waits(self, reply: Reply, now_ms: int) -> list[str]:
+        """Note that a step waits for a lock; return the transactions of a lasting cycle, if any."""
+        assert reply.lock is not None
+        wait = (reply.transaction, reply.execution, reply.lock.holder)
+        self._waits[wait] = (self._waits.get(wait, (now_ms,))[0], now_ms)
+        graph: TopologicalSorter[str] = TopologicalSorter()
+        for (waiter, _, holder), (first_ms, last_ms) in self._waits.items():
+            if last_ms - first_ms > DEADLOCK_MS_MAX and now_ms - last_ms < DEADLOCK_MS_MAX / 2:
+                graph.add(waiter, holder)
+        try:
+            graph.prepare()
+        except CycleError as error:
+            return list(error.args[1])
+        return []

@@ -61,7 +61,8 @@ class Options:
         apply_wait_ms: how long an outcome waits for the services to apply it.
         first_example: the number of the first transaction's sample input.
         mix: probability that a transaction is of any of the app's sagas, not the one under test.
-        snapshots: how many are taken, at random times.
+        snapshots: how many are taken at random times; one more follows each commit.
+        followers: transactions that are submitted as soon as another one's COMMIT is stored.
         signal: probability that somebody reacts to a flow's wait, with events or a cancel.
         skips: how often the wall clock skips to the next timeout of a flow while faults happen.
         linger_ms: how long flows sleep before the clock skips to their timeouts after the faults.
@@ -112,6 +113,7 @@ class Options:
     first_example: int = 0
     mix: float = 0.0
     snapshots: int = 0
+    followers: int = 0
     signal: float = 0.0
     skips: int = 0
     linger_ms: int = 0
@@ -208,12 +210,14 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
     """Add several transactions at once, as locks and flows need them, and snapshots."""
     return replace(
         options,
+        shards=rng.pick("contending shards", (1, 1, 2, 3)),
         transactions=rng.pick("contenders", (2, 2, 3, 3, 4, 6)),
+        followers=rng.pick("followers", (0, 0, 1, 2)),
         spread_ms=rng.pick("contended for", (0, 0, 10, 200, 2_000)),
         deadline_ms=rng.pick("patient", (0, options.deadline_ms)),
         first_example=rng.between("first example", 0, EXAMPLES),
         mix=rng.pick("mixed", (0.0, 0.5)),
-        snapshots=rng.pick("snapshots", (0, 0, 2, 5)),
+        snapshots=rng.pick("snapshots", (0, 0, 3, 8)),
         # A quarter of the slots is the quota for flows that have woken
         open_max=options.open_max if options.open_max == OPEN_MAX else rng.pick("slots", (1, 4)),
         calm=options.calm and options.calm + 2,

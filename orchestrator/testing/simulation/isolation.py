@@ -68,8 +68,9 @@ def anomalies(
     for submit in world.submits:
         if submit.saga in names:
             by_input.setdefault(submit.input, []).append(submit)
-    # Once a transaction is purged, its callers may get the outcome of a later one with their key
-    purged = {one.input for one in commits if one.transaction not in kept}
+    # After a purge, a late or repeated submit begins another transaction with the same key
+    uses = Counter(one.key for one in begun)
+    purged = {one.input for one in commits if one.transaction not in kept or uses[one.key] > 1}
     history = [
         _observed(world, submits, is_purged=data in purged) for data, submits in by_input.items()
     ]

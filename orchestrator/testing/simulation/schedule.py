@@ -11,7 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.messages import OutcomeStatus
-from raytx.orchestrator.core.records import StoredTransaction
+from raytx.orchestrator.core.records import (
+    AppendResult,
+    Decided,
+    Decision,
+    Record,
+    StoredTransaction,
+)
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
@@ -36,6 +42,8 @@ if TYPE_CHECKING:
 HEAL_MS = 400_000
 SLICE_MS = 500
 BOOT_MS = 20
+# About how many messages follow each other until a transaction is decided
+HOPS = 12
 # Longer than a server holds a call that its caller has given up
 IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
 # About as long as a transaction takes, so that their messages meet in every order
@@ -258,18 +266,41 @@ def _plan_load(cluster: SimulatedCluster, workload: Workload, seed: int) -> None
     for number in range(options.transactions):
         at_ms = rng.between("load", 0, options.spread_ms)
         _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
-    for _ in range(options.snapshots if snapshot_queries(cluster.app) else 0):
-        at_ms = rng.between(
-            "snapshot", 0, rng.pick("snapshot", (60, options.spread_ms + 60, options.phase_ms))
-        )
-        cluster.plan(at_ms, partial(_take_snapshot, cluster))
+    if options.snapshots or options.followers:
+        _plan_bystanders(cluster, workload, seed)
     if options.driver_dies:
         at_ms = rng.between("driver", 0, options.phase_ms)
         cluster.plan(at_ms, lambda: _driver_dies(cluster, workload, seed))
 
 
-def _take_snapshot(cluster: SimulatedCluster) -> None:
-    cluster.client.snapshot(snapshot_queries(cluster.app))
+def _plan_bystanders(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
+    """Schedule snapshots and more submits, many of them while a commit is being applied."""
+    rng, options = cluster.rng, cluster.options
+    queries = snapshot_queries(cluster.app) if options.snapshots else []
+    # The inputs before these belong to the first transactions and the calm phase
+    followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
+    seen: set[str] = set()
+
+    def snapshot() -> None:
+        cluster.client.snapshot(queries)
+
+    def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, _ in records:
+            is_commit = isinstance(record, Decided) and record.decision is Decision.COMMIT
+            if not is_commit or not cluster.faulty or record.transaction in seen:
+                continue
+            seen.add(record.transaction)
+            if queries:
+                cluster.plan(0, snapshot)
+            if followers:
+                number = followers.pop()
+                _plan_key(cluster, workload, f"{seed}-{number}", number, 0)
+
+    cluster.on_stored.append(stored)
+    busy_ms = options.spread_ms + HOPS * options.delay_ms
+    for number in range(options.snapshots if queries else 0):
+        # A service can go back to a position only after its first snapshot
+        cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
 
 
 def _plan_key(

@@ -249,6 +249,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             cluster.coverage.replied(self.role, reply, to_zombie=cluster.is_zombie(sender.name))
             if is_new and isinstance(target, SimulatedShard) and reply.status not in _UNFENCED:
                 self._check_fence(target, partition_of(reply.transaction))
+            if (
+                reply.lock is not None
+                and not cluster.faulty
+                and (cycle := cluster.deadlocks.waits(reply, self.now_ms))
+            ):
+                cluster.violation("L", f"a deadlock is not resolved: {' -> '.join(cycle)}")
             if reply.status is Status.VIOLATION:
                 what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
                 cluster.violation("M", f"{self.role}: {what}: {reply.message}")

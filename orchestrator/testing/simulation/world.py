@@ -15,7 +15,7 @@ from raytx.orchestrator.core.records import Decided, StoredTransaction
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase
+from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase, Deadlocks
 from raytx.orchestrator.testing.simulation.failure_coverage import FailureCoverage
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.outside import Outside
@@ -88,6 +88,7 @@ class World(ABC):
         # Services that have replied to a command
         self.worked: set[str] = set()
         self.trace: list[tuple[int, str, str]] = []
+        self.deadlocks = Deadlocks()
         self.outside = Outside()
         self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
 
