@@ -63,6 +63,7 @@ class Options:
         mix: probability that a transaction is of any of the app's sagas, not the one under test.
         snapshots: how many are taken at random times; one more follows each commit.
         followers: transactions that are submitted as soon as another one's COMMIT is stored.
+        small_limits: whether batches, pages, caches and undo logs hold only one or two entries.
         signal: probability that somebody reacts to a flow's wait, with events or a cancel.
         skips: how often the wall clock skips to the next timeout of a flow while faults happen.
         linger_ms: how long flows sleep before the clock skips to their timeouts after the faults.
@@ -114,6 +115,7 @@ class Options:
     mix: float = 0.0
     snapshots: int = 0
     followers: int = 0
+    small_limits: bool = False
     signal: float = 0.0
     skips: int = 0
     linger_ms: int = 0
@@ -212,6 +214,7 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
         options,
         shards=rng.pick("contending shards", (1, 1, 2, 3)),
         transactions=rng.pick("contenders", (2, 2, 3, 3, 4, 6)),
+        small_limits=rng.pick("small limits", (False, False, False, True)),
         followers=rng.pick("followers", (0, 0, 1, 2)),
         spread_ms=rng.pick("contended for", (0, 0, 10, 200, 2_000)),
         deadline_ms=rng.pick("patient", (0, options.deadline_ms)),

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import marshal
-from collections.abc import Callable, Collection, Iterable
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raytx.actors.runtime import actor, locks, store, views
+from raytx.orchestrator.core import recovery, sleepers
 from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.core.records import (
     AppendResult,
@@ -19,7 +21,9 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
@@ -32,6 +36,7 @@ from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 from raytx.orchestrator.testing.simulation.waits import EventSender
 from raytx.orchestrator.testing.simulation.workload import flows_of, snapshot_queries
 from raytx.orchestrator.testing.simulation.world import ViolationError
+from raytx.orchestrator.transaction_log import watermark
 
 if TYPE_CHECKING:
     from raytx.orchestrator.testing.simulation.process import SimulatedProcess
@@ -48,6 +53,22 @@ HOPS = 12
 IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
 # About as long as a transaction takes, so that their messages meet in every order
 CALM_SPREAD_MS = 25
+# With these, a few transactions reach the code that otherwise only thousands do
+_SMALL_LIMITS = (
+    (batching, "BATCH_MAX", 2),
+    (log_append, "BATCH_MAX", 2),
+    (log_load, "BATCH_MAX", 1),
+    (recovery, "BATCH_MAX", 1),
+    (sleepers, "BATCH_MAX", 1),
+    (watermark, "ENDED_EXEMPT_MAX", 0),
+    (actor, "INQUIRIES_MAX", 2),
+    (actor, "RECOVERED_MAX", 1),
+    (locks, "SETBACKS_MIN", 0),
+    (store, "STATE_ENTRIES_MAX", 2),
+    (store, "PREPARED_ROWS_MAX", 1),
+    (store, "NEW_IDS_MAX", 2),
+    (views, "UNDO_MS", 20),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +115,8 @@ def run_schedule(
     cluster = SimulatedCluster(initial, options, rng)
     violation = None
     try:
-        _run(cluster, workload, seed)
+        with _small_limits() if options.small_limits else nullcontext():
+            _run(cluster, workload, seed)
     except ViolationError as error:
         violation = (error.guarantee, error.text)
     cluster.stores.close()
@@ -112,6 +134,18 @@ def run_schedule(
     )
     cluster.dismantle()
     return run
+
+
+@contextmanager
+def _small_limits() -> Iterator[None]:
+    before = [getattr(module, name) for module, name, _ in _SMALL_LIMITS]
+    for module, name, value in _SMALL_LIMITS:
+        setattr(module, name, value)
+    try:
+        yield
+    finally:
+        for (module, name, _), value in zip(_SMALL_LIMITS, before, strict=True):
+            setattr(module, name, value)
 
 
 def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
