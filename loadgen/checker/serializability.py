@@ -25,6 +25,7 @@ from raytx.orchestrator.checkers.serial_replay import TakenSnapshot, replay_seri
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 
+SERIAL: Final = "serial replay"
 _COMMITTED: Final = {Answer.COMMITTED: True, Answer.ABORTED: False}
 
 
@@ -40,7 +41,7 @@ def check_serial(
     if not serializable and not queried:
         return
     if not found.whole or any(ledger.purged() for ledger in stores.ledgers.values()):
-        report.left_out.append("serial replay: the oldest transactions were purged")
+        report.left_out.append(f"{SERIAL}: the oldest transactions were purged")
         return
 
     def rows_of(transactions: Sequence[str]) -> Iterator[LedgerRow]:
@@ -49,7 +50,7 @@ def check_serial(
 
     is_applied = not any(found.by_id[transaction].committed for transaction in found.open)
     if not is_applied:
-        report.left_out.append("serial replay of the final state: a commit is not applied yet")
+        report.left_out.append(f"{SERIAL} of the final state: a commit is not applied yet")
     replayed = replay_serially(
         app,
         stores.log.records,
@@ -64,11 +65,11 @@ def check_serial(
     for kind, about, text in replayed.differences:
         if about in found.by_id and about < first:
             # The app may have had other rules then, which is not an error
-            report.left_out.append(f"serial replay of {about}, from before this run: {text}")
+            report.left_out.append(f"{SERIAL} of {about}, from before this run: {text}")
         else:
             report.add(Invariant.SERIAL, about, f"{kind}: {text}")
     if replayed.stopped:
-        report.left_out.append(f"the rest of the serial replay: {replayed.stopped}")
+        report.left_out.append(f"the rest of the {SERIAL}: {replayed.stopped}")
     else:
         report.counts["serial_replays"] += 1
 

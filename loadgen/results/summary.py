@@ -19,6 +19,7 @@ from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant
+from raytx.loadgen.checker.serializability import SERIAL
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
 from raytx.loadgen.clients.measurements import NS, Counts, Second, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
@@ -295,9 +296,11 @@ class Summary:
         reads = f", {counts['reads']:,} reads" if counts["reads"] else ""
         over = f"{counts['operations']:,} operations{reads}"
         head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants over {over}"
-        # No run ever checks these, however short it is
-        never = [text for text in self.check.left_out if text.endswith(OWN_TABLES)]
-        return "\n".join([head, *(f"[dim]not checked: {text}[/dim]" for text in never)])
+        # A shorter run would not check these either
+        never = [
+            text for text in self.check.left_out if text.endswith(OWN_TABLES) or SERIAL in text
+        ]
+        return "\n".join([head, *(f"[dim]not checked: {escape(text)}[/dim]" for text in never)])
 
     def _wrong_outcomes(self) -> list[Findings]:
         return [

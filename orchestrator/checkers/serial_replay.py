@@ -162,6 +162,7 @@ class _Replay:
         self.found = Replayed()
         self._app, self._explained = app, refusing
         self._states = {name: BatchState(lambda _: None, tuple) for name in services}
+        self._queries = {name: _service(app, name).bound_queries for name in services}
         self._snapshots = sorted(snapshots, key=lambda one: one.sequence, reverse=True)
         # Refused transactions that are open at the current position
         self._refusing: dict[str, _Logged] = {}
@@ -291,7 +292,7 @@ class _Replay:
 
     def _answer(self, asked: QueryAnswer) -> QueryAnswer:
         stored = self._states[asked.service]
-        query = _service(self._app, asked.service).bound_queries[asked.query]
+        query = self._queries[asked.service][asked.query]
         state = QueryState(stored.value, stored.keys, stored.scan)
         try:
             answer = decode_plain(query.reply(state, encode_plain(asked.request)))

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from raytx.loadgen.chaos.campaign import ChaosOptions
 from raytx.loadgen.chaos.chaos_workload import (
     CANCELLED_ONE_IN,
     PROBES,
     TWICE_ONE_IN,
+    WAIT_MS,
     ChaosClient,
     ChaosWorkload,
     EndlessFeed,
@@ -59,6 +62,9 @@ class Handle:
             "" if self._status is OutcomeKind.COMMITTED else "CODE",
         )
 
+    def answer(self, timeout_s=None):
+        return f"id-{self.key}"
+
     def add_done_callback(self, callback):
         callback(self)
 
@@ -68,6 +74,11 @@ class Client:
 
     def __init__(self):
         self.submitted, self.cancelled = Counter(), Counter()
+        self.signalled = []
+
+    def signal(self, event, body, *, key, wait_ms):
+        self.signalled.append(key)
+        return Handle(key)
 
     def submit(self, saga, data, *, key):
         self.submitted[key] += 1
@@ -158,6 +169,37 @@ def test_everything_that_is_asked_is_recorded(tmp_path):
     assert {one.outcome for one in operations} == {Heard.COMMITTED}
 
 
+def test_a_mixed_load_has_every_kind_of_transaction_and_a_probe_for_every_service():
+    mixed = ChaosWorkload(replace(LOAD, orders=2_000, workload="mixed", flows=True))
+    works = [mixed.work(number) for number in range(2_000)]
+    kinds = {(work.saga, bool({"review_ms", "wait_ms"} & work.input.keys())) for work in works}
+    flows = {(saga, waits) for saga in ("place_order", "append_flow") for waits in (False, True)}
+    assert kinds == flows | {("append", False)}
+    probes = Probes(mixed, 0, 2)
+    assert [probes.take("payment").saga for _ in range(3)] == ["place_order"] * 3
+    for side in ("left", "right") * 3:
+        assert side in {one["service"] for one in probes.take(side).input["operations"]}
+
+
+def test_events_are_sent_at_once_later_or_never(tmp_path, monkeypatch):
+    client, clock = Client(), SimpleNamespace(monotonic=lambda: 0.0, monotonic_ns=lambda: 0)
+    monkeypatch.setattr("raytx.loadgen.chaos.chaos_workload.time", clock)
+    with HistoryWriter(tmp_path / "history", "driver-1") as history:
+        port = ChaosClient(client, history, RecoveryTimer(2, lambda *_: None))
+        for number in range(80):
+            port.submit("place_order", {"review_ms": WAIT_MS}, key=f"key-{number}")
+        sent = []
+        for now_s in (0.0, WAIT_MS / 2_000, 100.0):
+            clock.monotonic = lambda now_s=now_s: now_s
+            port.send_due_events()
+            sent.append(len(client.signalled))
+    assert 0 < sent[0] < sent[1] < sent[2] < 80
+    signals = read_history([tmp_path / "history"]).signals
+    assert [(one.key, one.outcome) for one in signals] == [
+        (key, Heard.COMMITTED) for key in client.signalled
+    ]
+
+
 @pytest.mark.parametrize(
     ("text", "parsed"),
     [
@@ -237,6 +279,13 @@ def test_a_run_tells_the_command_that_repeats_it(more, kind):
 def test_options_that_do_not_go_together_are_refused(more):
     with pytest.raises(DefiniteError, match=r"exclude|separate runs"):
         choose_fault(ChaosOptions(**ASKED | more))
+
+
+def test_the_command_that_repeats_a_run_has_its_workload():
+    options = ChaosOptions(workload="append", flow=True, lines=None)
+    assert options.replay() == (
+        "raytx chaos --minutes 1 --seed 1 --workload append --flow --shards 2 --concurrency 128"
+    )
 
 
 def test_failing_calls_are_asked_for_in_the_environment():

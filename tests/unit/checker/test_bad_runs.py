@@ -510,8 +510,8 @@ def test_what_an_operator_resolved_may_be_acknowledged_after_the_end(run):
 
 
 def test_each_invariant_has_a_bad_run():
-    # In test_checker, test_checker_bounds and test_checker_reads
-    elsewhere = {"L", "N", "B", "I", "G"}
+    # In test_check, test_thresholds, test_isolation and test_serializability
+    elsewhere = {"L", "N", "B", "I", "G", "S"}
     assert {letter for letter, _, _ in BAD.values()} | elsewhere == {
         invariant.value for invariant in Invariant
     }

@@ -1,0 +1,70 @@
+"""The serializable shop and the shops with flows give the results of the ordinary shop."""
+
+from __future__ import annotations
+
+import pytest
+
+from raytx.actors import shop
+from raytx.actors.shop import flow, serializable
+from raytx.actors.shop.examples import sample_order, sample_return
+from raytx.testing import given
+
+VARIANTS = [serializable.app, flow.app, flow.serializable_app]
+NAMES = ["serializable", "flow", "serializable flow"]
+# Among them one is not covered, and one cannot be delivered
+ORDERS = {f"order-{number}": sample_order(number) for number in range(12)}
+# Goods on two lines, a fee and a voucher
+ORDERS["order-0"] |= {
+    "lines": [
+        {"sku": "MUG", "quantity": 2, "unit_price_minor": 450},
+        {"sku": "POSTAGE", "quantity": 1, "unit_price_minor": 300},
+        {"sku": "MUG", "quantity": 1, "unit_price_minor": 400},
+        {"sku": "GIFT", "quantity": 1, "unit_price_minor": -100},
+    ],
+    "amount_minor": 1_500,
+}
+
+
+def books(app):
+    scenario = given(app).submitted("return_items", sample_return(1), key="return")
+    for key, order in ORDERS.items():
+        scenario = scenario.submitted("place_order", order, key=key)
+    ended = scenario.run()
+    results = {key: ended.results(key) for key in [*ORDERS, "return"]}
+    for result in results.values():
+        # Only the serializable shop writes the outbox within the transaction
+        result.pop("notify", None)
+    return results, {name: ended.totals(name) for name in app.by_service}
+
+
+@pytest.fixture(scope="module")
+def ordinary():
+    return books(shop.app)
+
+
+@pytest.mark.parametrize("app", VARIANTS, ids=NAMES)
+def test_results_and_totals_are_the_same(app, ordinary):
+    results, totals = books(app)
+    assert (results, totals) == ordinary
+    assert [key for key, result in results.items() if not result] == ["order-7", "order-11"]
+
+
+@pytest.mark.parametrize(
+    ("app", "status"),
+    [(shop.app, "ABORTED"), (serializable.app, "COMMITTED")],
+    ids=["holds", "locks"],
+)
+def test_an_order_that_aborts_takes_the_last_stock_only_in_the_ordinary_shop(app, status):
+    vase = sample_order(3)
+    undeliverable = vase | {"order_id": "other", "address": sample_order(11)["address"]}
+    scenario = given(app).submitted("place_order", undeliverable, key="first")
+    ended = scenario.submitted("place_order", vase, key="second").run()
+    ended.expect("first", "ABORTED", "UNDELIVERABLE")
+    ended.expect("second", status, "OUT_OF_STOCK" if status == "ABORTED" else "")
+
+
+@pytest.mark.parametrize("app", VARIANTS[1:], ids=NAMES[1:])
+def test_an_order_without_its_review_aborts_and_holds_nothing(app):
+    scenario = given(app).submitted("place_order", sample_order(1) | {"review_ms": 500})
+    ended = scenario.expect("ABORTED", "E_WAIT_TIMEOUT")
+    assert ended.totals("inventory")["units_reserved"] == ended.totals("payment")["held_minor"] == 0
