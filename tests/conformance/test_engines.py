@@ -58,7 +58,8 @@ def test_replies_and_readers_of_a_service_agree(engine, name, seed) -> None:
         batches = run_service(one, seed, actions=8, purges=False)
         calls = {"rows": [(), *zip(batches.ids)], "rows_of": [([],), (batches.ids[::-1],)]}
         calls |= {
-            method: [()] for method in ("states", "audit", "held", "state", "epochs", "purged")
+            method: [()]
+            for method in ("states", "audit", "held", "locks", "state", "epochs", "purged")
         }
         with closing(one.read_service()) as reader:
             found.append((batches.replies, answers(reader, calls)))
