@@ -7,20 +7,32 @@ given(app).submitted("place_order", order)
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Any
 
-from raytx.orchestrator.core.saga import decode_plain
+from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.actors.runtime.operation import Refused
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.core.records import Begun, Staged
+from raytx.orchestrator.core.saga import Saga, decode_plain
 from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.core.tx import Event, check_item
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.process import LATE_MS, Message
-from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
-from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
+from raytx.orchestrator.testing.simulation.schedule import settle
+from raytx.orchestrator.testing.simulation.scripted_cluster import (
+    EVERY_ROLE,
+    Milestone,
+    ScriptedCluster,
+)
 from raytx.orchestrator.testing.simulation.simulator import run_opening, tell
+from raytx.orchestrator.testing.simulation.workload import Signal
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
+AT_A_STAGE, AT_A_WAKE = "at a stage", "at a wake"
 POINTS = (
     "before sending",
     "on receiving",
@@ -28,9 +40,12 @@ POINTS = (
     "before the write",
     "between write and sync",
     "after the sync",
+    AT_A_STAGE,
+    AT_A_WAKE,
 )
 FAULTS = ("lose", "double", "swap", "late")
 PROVIDER_FAULTS = ("late", "twice", "never", "lost")
+_AT_ONCE = timedelta()
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +88,23 @@ class Submission:
     payload: bytes
     deadline_ms: int
     cancelled_ms: int | None
+    after_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SentEvent:
+    """An event to send to the flow with a key."""
+
+    key: str
+    event: str
+    item: str
+    body: bytes
+    after_ms: int
+    early: bool
+
+    def __str__(self) -> str:
+        item = f" ({self.item!r})" if self.item else ""
+        return f"a wait of {self.key} for {self.event}{item}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,37 +118,86 @@ class Scenario:
     provider_faults: tuple[ProviderFault, ...] = ()
     refusing: tuple[str, ...] = ()
     shards: int = 1
+    events: tuple[SentEvent, ...] = ()
+    # Step and code
+    refusals: tuple[tuple[str, str], ...] = ()
 
     def submitted(
         self,
-        saga: str,
+        saga: str | Saga,
         data: Any,
         *,
         key: str = "",
         deadline_ms: int = 0,
         cancelled_ms: int | None = None,
+        after: timedelta = _AT_ONCE,
     ) -> Scenario:
         """Submit a transaction.
 
         Args:
-            saga: its name.
+            saga: a `Flow` or `Saga` of the app, or its name.
             data: the input, as a model or plain data.
             key: the idempotency key; "" = one of its own.
             deadline_ms: 0 = the saga's.
-            cancelled_ms: cancel it by its key after so long (simulated ms).
+            cancelled_ms: cancel it by its key so many simulated ms after the submit.
+            after: submit it this long after the scenario begins.
 
         Raises:
             DefiniteError: E_UNKNOWN_SAGA or E_INVALID_INPUT.
         """
         key = key or f"transaction-{len(self.submissions)}"
-        payload = self.app.saga(saga).encode_input(data)
-        return replace(
-            self,
-            submissions=(
-                *self.submissions,
-                Submission(saga, key, payload, deadline_ms, cancelled_ms),
-            ),
-        )
+        name = saga if isinstance(saga, str) else saga.name
+        newest = self.app.saga(name)
+        if not isinstance(saga, str) and saga.version != newest.version:
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_SAGA,
+                f"saga: the app runs new transactions of {name} with version {newest.version}, "
+                f"not {saga.version}",
+            )
+        payload = newest.encode_input(data)
+        added = Submission(name, key, payload, deadline_ms, cancelled_ms, _delay_ms(after))
+        return replace(self, submissions=(*self.submissions, added))
+
+    def signalled(
+        self,
+        event: str | Event[Any],
+        body: Any,
+        *,
+        key: str = "",
+        item: str = "",
+        after: timedelta = _AT_ONCE,
+        early: bool = False,
+    ) -> Scenario:
+        """Send an event once the flow waits for it. A wait that gets no event times out.
+
+        Days pass in milliseconds. `Ended.signals` says whether the event was accepted.
+
+        Args:
+            event: one of the flow's `events`, or its name.
+            body: as a model or plain data.
+            key: of the transaction; "" = the one that was submitted last.
+            item: as given to `tx.wait`.
+            after: send it this long after the wait begins, which may be after its timeout.
+            early: do not wait for the flow: count `after` from the start of the transaction.
+
+        Raises:
+            DefiniteError: E_UNKNOWN_EVENT or E_INVALID_INPUT.
+        """
+        if not self.submissions:
+            raise DefiniteError(
+                ErrorCode.INVALID_INPUT, "call submitted(...) before signalled(...)"
+            )
+        key = key or self.submissions[-1].key
+        flow = self._saga_of(key)
+        if not isinstance(flow, Flow):
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_EVENT, f"event: {flow.name} is a Saga; only a Flow has events"
+            )
+        if problem := check_item(item):
+            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+        known = flow.event_named(event if isinstance(event, str) else event.name)
+        added = SentEvent(key, known.name, item, known.encode(body), _delay_ms(after), early)
+        return replace(self, events=(*self.events, added))
 
     def crash(
         self, role: str, when: str, *, nth: int = 1, what: str = "", power: bool = False
@@ -124,8 +205,9 @@ class Scenario:
         """Crash a process at its n-th point of a kind; it is started again.
 
         Args:
-            role: "log", "shard-0", or a service's name.
-            when: one of `POINTS`.
+            role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
+            when: one of `POINTS`. "at a stage" and "at a wake" are the moments when the log has
+                stored a flow's next compensating steps or wait, or the end of a wait.
             nth: counted from 1, among the points that match.
             what: only points of this message ("commands", "replies", "append", ...); "" = any.
             power: whether power fails too, so that unsynced data is lost.
@@ -133,7 +215,8 @@ class Scenario:
         Raises:
             DefiniteError: E_INVALID_INPUT: there is no such role or kind of point.
         """
-        _check("role", role, (*self._roles(),))
+        every = (EVERY_ROLE,) if when in (AT_A_STAGE, AT_A_WAKE) else ()
+        _check("role", role, (*self._roles(), *every))
         _check("when", when, POINTS)
         return replace(self, crashes=(*self.crashes, Crash(role, when, nth, what, power)))
 
@@ -185,6 +268,18 @@ class Scenario:
         _check("service", service, tuple(self.app.by_service))
         return replace(self, refusing=(*self.refusing, service))
 
+    def refused_at(self, step: str, code: str = SIMULATED_DECLINE) -> Scenario:
+        """Have the service of one step refuse it, without running its handler.
+
+        Args:
+            step: its name. A flow's steps are named after their operation: "book", "book.2".
+            code: of the refusal.
+
+        Raises:
+            ValueError: the code is not one that `Refused` takes.
+        """
+        return replace(self, refusals=(*self.refusals, (step, Refused(code).code)))
+
     def run(self) -> Ended:
         """Run it until everything has ended, and check every guarantee.
 
@@ -192,19 +287,17 @@ class Scenario:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened; with
                 the trace.
         """
-        cluster = SimulatedCluster(
-            run_opening(self.app),
-            Options(shards=self.shards, in_doubt_after_ms=2_000),
-            SeededRandom(1),
-        )
-        faults = _PendingFaults(self)
+        cluster = ScriptedCluster(run_opening(self.app), self.shards, dict(self.refusals))
+        faults = _PendingFaults(self, cluster)
         try:
             self._run(cluster, faults)
         except ViolationError as error:
+            cluster.stop()
             raise AssertionError(f"{error}\n{tell(cluster.trace)}") from None
+        ended = Ended(cluster, self)
         if missed := faults.missed():
-            raise AssertionError(f"never happened: {missed}\n{tell(cluster.trace)}")
-        return Ended(cluster)
+            raise AssertionError(f"never happened: {missed}\n{ended!r}\n{ended.story}")
+        return ended
 
     def expect(self, status: str, code: str = "", **states: str) -> Ended:
         """Run it, and check the outcome of its first transaction.
@@ -213,7 +306,8 @@ class Scenario:
             status: "COMMITTED", "ABORTED" or "REJECTED".
             code: why it aborted, where that matters.
             states: by step: "COMMITTED", "ROLLED_BACK", "REFUSED", "DONE", or "" where the step has
-                no row.
+                no row. A refused locking step is "ROLLED_BACK". Give a numbered step of a flow as
+                `**{"book.2": "COMMITTED"}`.
 
         Raises:
             AssertionError: the outcome is another one; with the trace.
@@ -225,11 +319,15 @@ class Scenario:
     def _roles(self) -> tuple[str, ...]:
         return ("log", *self.app.by_service, *(f"shard-{index}" for index in range(self.shards)))
 
-    def _run(self, cluster: SimulatedCluster, faults: _PendingFaults) -> None:
+    def _saga_of(self, key: str) -> Saga:
+        names = {one.key: one.saga for one in reversed(self.submissions)}
+        _check("key", key, tuple(reversed(names)))
+        return self.app.saga(names[key])
+
+    def _run(self, cluster: ScriptedCluster, faults: _PendingFaults) -> None:
         cluster.service_faults = {service: FaultSettings(decline=1.0) for service in self.refusing}
-        cluster.start_all()
-        cluster.run_until(BOOT_MS)
-        cluster.watched = True
+        cluster.boot()
+        cluster.on_milestone.append(faults.reached)
         cluster.crashes_at, cluster.fault_of = faults.crashes_at, faults.fault_of
         cluster.provider_fault_of = faults.provider_fault_of
         for one in self.submissions:
@@ -241,11 +339,14 @@ class Scenario:
 
 
 class Ended:
-    """A scenario that has ended without breaking a guarantee."""
+    """A scenario that has ended without breaking a guarantee.
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    Where a key is optional, it defaults to that of the first transaction.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, scenario: Scenario) -> None:
         cluster.stop()
-        self._cluster = cluster
+        self._cluster, self._scenario = cluster, scenario
         self._outcomes = {one.key: one.outcome for one in cluster.answers if not one.cancel}
 
     def __repr__(self) -> str:
@@ -256,6 +357,11 @@ class Ended:
     def story(self) -> str:
         """The trace, line by line."""
         return tell(self._cluster.trace)
+
+    @property
+    def signals(self) -> list[str]:
+        """For each event in the order of the answers, "ACCEPTED" or a code such as "E_TOO_LATE"."""
+        return [str(code) or "ACCEPTED" for _, code in self._cluster.signals]
 
     def expect(self, key: str, status: str, code: str = "", **states: str) -> None:
         """Check the outcome of any of its transactions; see `Scenario.expect`.
@@ -268,29 +374,54 @@ class Ended:
         if outcome.status.name != status or (code and outcome.code != code) or found != states:
             raise AssertionError(
                 f"{key}: {outcome.status.name} {outcome.code} {found}, "
-                f"expected {status} {code} {states}\n{self.story}"
+                f"expected {status} {code} {states}\n"
+                f"message: {outcome.message!r}, steps: {self.steps(key)}\n{self.story}"
             )
 
-    def outcome(self, key: str) -> str:
+    def outcome(self, key: str = "") -> str:
         """Return the status of a transaction's outcome: "COMMITTED", "ABORTED" or "REJECTED"."""
-        return self._outcomes[key].status.name
+        return self._outcome(key).status.name
 
     def state(self, key: str, step: str) -> str:
         """Return the state of a step in its service's ledger; "" where it has no row."""
-        transaction = self._outcomes[key].transaction
-        for name in self._cluster.app.by_service:
-            for row in self._cluster.stores.read_service(name).rows(transaction):
-                if row.step == step:
-                    return row.state
-        return ""
+        return self.steps(key).get(step, "")
 
-    def results(self, key: str) -> dict[str, Any]:
+    def steps(self, key: str = "") -> dict[str, str]:
+        """Return the last state of every step that has had a ledger row, by step name."""
+        transaction, stores = self._outcome(key).transaction, self._cluster.stores
+        # After a long wait, the ledgers may have purged the rows already
+        rows = (row for name in self._cluster.app.by_service for row in stores.history_of(name))
+        return {row.step: row.state for row in rows if row.transaction == transaction}
+
+    def results(self, key: str = "") -> dict[str, Any]:
         """Return the results of the steps, by step, as the caller got them."""
-        return {result.step: decode_plain(result.result) for result in self._outcomes[key].results}
+        return {result.step: decode_plain(result.result) for result in self._outcome(key).results}
+
+    def value(self, key: str = "") -> Any:
+        """Return what a flow's function has returned, as its annotated type; None for a `Saga`.
+
+        Raises:
+            AssertionError: the transaction has not committed.
+        """
+        key = key or self._scenario.submissions[0].key
+        outcome, saga = self._outcomes[key], self._scenario._saga_of(key)  # noqa: SLF001 - same module
+        if outcome.status is not OutcomeStatus.COMMITTED:
+            raise AssertionError(
+                f"{key} has no value: {outcome.status.name} {outcome.code} {outcome.message}"
+            )
+        return saga.read_value(outcome.value) if isinstance(saga, Flow) else None
+
+    def stored(self, service: str) -> dict[str, Any]:
+        """Return the keys and values of a service's state."""
+        _check("service", service, tuple(self._cluster.app.by_service))
+        return self._cluster.stores.read_state(service)
 
     def totals(self, service: str) -> dict[str, int]:
         """Return the totals of a service's own audit."""
         return self._cluster.stores.read_service(service).audit().totals
+
+    def _outcome(self, key: str) -> OutcomeMessage:
+        return self._outcomes[key or self._scenario.submissions[0].key]
 
 
 def given(app: App, *, shards: int = 1) -> Scenario:
@@ -304,9 +435,10 @@ def given(app: App, *, shards: int = 1) -> Scenario:
 
 
 class _PendingFaults:
-    """The faults of a scenario, each with how many matches are still to come."""
+    """The events and faults of a scenario, each fault with how many matches are still to come."""
 
-    def __init__(self, scenario: Scenario) -> None:
+    def __init__(self, scenario: Scenario, cluster: ScriptedCluster) -> None:
+        self._cluster, self._events = cluster, list(scenario.events)
         self._crashes = {crash: crash.nth for crash in scenario.crashes}
         self._message_faults = {fault: fault.nth for fault in scenario.message_faults}
         self._provider_faults = {fault: fault.nth for fault in scenario.provider_faults}
@@ -319,6 +451,24 @@ class _PendingFaults:
                     cluster.power_fails = crash.power
                     return True
         return False
+
+    def reached(self, key: str, record: Milestone) -> None:
+        cluster = self._cluster
+        wait = record.wait if isinstance(record, Staged) else None
+        for one in [one for one in self._events if one.key == key]:
+            if one.early or (wait and (wait.event, wait.item) == (one.event, one.item)):
+                self._events.remove(one)
+                signal = Signal(record.transaction, one.event, one.item, one.body)
+                cluster.send_event(signal, one.after_ms)
+        if isinstance(record, Begun):
+            return
+        when = AT_A_STAGE if isinstance(record, Staged) else AT_A_WAKE
+        for crash, left in self._crashes.items():
+            if left and crash.when == when:
+                self._crashes[crash] = left - 1
+                if left == 1:
+                    cluster.power_fails = crash.power
+                    cluster.kill(crash.role)
 
     def fault_of(self, message: Message) -> str | None:
         target = message.target if isinstance(message.target, str) else message.target.role
@@ -343,14 +493,32 @@ class _PendingFaults:
             *self._message_faults.items(),
             *self._provider_faults.items(),
         )
-        return ", ".join(str(fault) for fault, left in pending if left)
+        cluster = self._cluster
+        refusals = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
+        faults = [fault for fault, left in pending if left]
+        return ", ".join(map(str, [*faults, *self._events, *refusals]))
 
 
-def _submit(cluster: SimulatedCluster, one: Submission) -> None:
+def _submit(cluster: ScriptedCluster, one: Submission) -> None:
     client = cluster.client
-    cluster.run_as(client, lambda: client.submit(one.saga, one.key, one.payload, one.deadline_ms))
-    if one.cancelled_ms is not None:
-        cluster.after(one.cancelled_ms, client, lambda: client.cancel(one.key))
+
+    def submit() -> None:
+        client.submit(one.saga, one.key, one.payload, one.deadline_ms)
+        if one.cancelled_ms is not None:
+            cluster.plan_by_wall_clock(one.cancelled_ms, lambda: client.cancel(one.key))
+
+    if one.after_ms:
+        cluster.plan_by_wall_clock(one.after_ms, submit)
+    else:
+        cluster.run_as(client, submit)
+
+
+def _delay_ms(after: timedelta) -> int:
+    if not isinstance(after, timedelta) or after < _AT_ONCE:
+        raise DefiniteError(
+            ErrorCode.INVALID_INPUT, f"after: must be a timedelta of 0 or more; got {after!r}"
+        )
+    return after // timedelta(milliseconds=1)
 
 
 def _check(field: str, value: str, known: tuple[str, ...]) -> None:
