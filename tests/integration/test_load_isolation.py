@@ -18,7 +18,8 @@ def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_
     data, path = tmp_path / "data", f"raytx.orchestrator.checkers.list_append:{name}"
     with running(data, path):
         load = ["--workload", "append", "--flow", "--orders", 300, "--concurrency", 32]
-        ended = raytx("load", "--data", data, *load, "--json")
+        ended = raytx("load", "--data", data, "--app", path, *load, "--json")
+    assert ended.stdout, ended.stderr
     result = LoadResult.model_validate_json(ended.stdout)
     assert (result.ok, "G" not in result.history["findings"]) == (is_isolated, is_isolated)
     assert result.history["counts"]["list_transactions"] == 300
