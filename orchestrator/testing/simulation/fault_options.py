@@ -213,10 +213,10 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
     return replace(
         options,
         shards=rng.pick("contending shards", (1, 1, 2, 3)),
-        transactions=rng.pick("contenders", (2, 2, 3, 3, 4, 6)),
+        transactions=rng.pick("contenders", (2, 3, 4, 6, 6)),
         small_limits=rng.pick("small limits", (False, False, False, True)),
         followers=rng.pick("followers", (0, 0, 1, 2)),
-        spread_ms=rng.pick("contended for", (0, 0, 10, 200, 2_000)),
+        spread_ms=rng.pick("contended for", (0, 0, 0, 10, 200, 2_000)),
         deadline_ms=rng.pick("patient", (0, options.deadline_ms)),
         first_example=rng.between("first example", 0, EXAMPLES),
         mix=rng.pick("mixed", (0.0, 0.5)),
