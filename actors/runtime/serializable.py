@@ -290,7 +290,8 @@ class SerializableRunner(BatchRunner):
         dropped = self.locks.release(command.transaction, ALL_EXECUTIONS)
         # The watermark refuses the late prepares of an expired transaction, whose rows are purged
         if not self._has_expired(command.transaction):
-            if action is Action.TOMBSTONE:
+            # The answer to an inquiry names no operation; the shard's own rollback follows it
+            if action is Action.TOMBSTONE and command.attempt:
                 batch.put(ledger.tombstone(command, batch.now_ms))
             for lock in dropped:
                 batch.put(ledger.finished(lock.row, command, batch.now_ms))

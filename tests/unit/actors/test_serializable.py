@@ -253,6 +253,16 @@ def test_a_final_rollback_refuses_late_prepares(rig, final) -> None:
     rig.assert_nothing_held()
 
 
+def test_a_late_answer_to_an_inquiry_leaves_the_tombstone_to_the_shard(rig) -> None:
+    rig.send(prepare(1, "put a 1"))
+    answer = replace(rollback(1), attempt=0, operation="")
+    assert rig.send(rollback(1, execution=1), answer) == [(1, "ack")] * 2
+    assert rig.ledger(1) == {}
+    rig.send(rollback(1))
+    with closing(rig.engine.read_service()) as reader:
+        assert [(row.operation, row.state) for row in reader.rows()] == [("run", "ROLLED_BACK")]
+
+
 def test_what_contradicts_the_ledger_changes_nothing(rig) -> None:
     rig.send(prepare(1, "put a 1"))
     assert rig.send(commit(1, execution=2), commit(1, "other")) == [(1, "E_VIOLATION")] * 2
