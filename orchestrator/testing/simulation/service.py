@@ -69,6 +69,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.asked: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
         self._serving_ms = 0
+        # Flows that it was told not to ask about any more
+        self._asleep: set[str] = set()
         self._asked_asleep: Counter[Hashable] = Counter()
         # Prepared steps that it has not asked about, and when their last message was answered
         self._held: dict[tuple[str, str], int] = {}
@@ -117,7 +119,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             }
         answer = await super().call(role, method, payload)
         if method == "inquire":
-            commands = COMMANDS.decode(answer).commands
+            batch = COMMANDS.decode(answer)
+            commands = batch.commands
+            self._asleep.update(batch.asleep)
             self.cluster.coverage.settled(commands)
             self.loop.call_soon(self._check_lets_sleep, _INQUIRIES.decode(payload))
             for command in commands:
@@ -217,6 +221,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             is_asking = any(call.method in ("owner", "inquire") for call in self.calls)
             if (
                 not is_asking
+                and command.transaction not in self._asleep
                 and held_ms
                 > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
                 # A late copy of a prepare is answered with the vote of a finished step too
