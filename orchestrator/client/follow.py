@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -90,6 +91,39 @@ class _Poll:
         self.pause: asyncio.Future[Any] | None = None
 
 
+class _Room:
+    """A semaphore whose waiters are cancelled in constant time.
+
+    With `asyncio.Semaphore`, closing a client with 100,000 polls takes quadratic time.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._free = size
+        self._waiters: deque[asyncio.Future[None]] = deque()
+
+    async def __aenter__(self) -> None:
+        if self._free:
+            self._free -= 1
+            return
+        self._waiters.append(waiter := asyncio.get_running_loop().create_future())
+        try:
+            await waiter
+        except asyncio.CancelledError:
+            if not waiter.cancelled():
+                self._release()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        self._release()
+
+    def _release(self) -> None:
+        while self._waiters:
+            if not (waiter := self._waiters.popleft()).done():
+                waiter.set_result(None)
+                return
+        self._free += 1
+
+
 class Follower:
     """Runs a connection's longer requests as tasks on its event loop.
 
@@ -105,7 +139,7 @@ class Follower:
         # The others are used on the event loop only
         self._tasks: set[asyncio.Task[None]] = set()
         self.polls: dict[str, _Poll] = {}
-        self._room = asyncio.Semaphore(QUESTIONS_MAX)
+        self._room = _Room(QUESTIONS_MAX)
         # By number: the answers that tasks await, and the tasks that await a handle's own answer
         self.questions: dict[int, asyncio.Future[Any]] = {}
         self.watchers: dict[int, list[asyncio.Future[Any]]] = {}
