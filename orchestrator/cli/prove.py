@@ -29,7 +29,7 @@ PROGRESS_S = 60.0
 Target = Annotated[
     str,
     typer.Argument(
-        metavar="MODULE:SAGA", help="A saga; or MODULE:APP for all its sagas with an example."
+        metavar="MODULE:SAGA", help="A saga or flow; or MODULE:APP for all that have an example."
     ),
 ]
 Postgres = Annotated[

@@ -25,7 +25,8 @@ from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.testing.contract.check import check_app
+from raytx.orchestrator.testing.contract.check import check_app, services_of
+from raytx.orchestrator.testing.contract.events import bodies_of
 from raytx.orchestrator.testing.contract.report import ContractReport
 from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport, sweep
 from raytx.orchestrator.testing.simulation.schedule import Run
@@ -36,7 +37,7 @@ from raytx.orchestrator.testing.simulation.simulator import (
     explore,
     tell,
 )
-from raytx.orchestrator.testing.simulation.workload import Workload
+from raytx.orchestrator.testing.simulation.workload import Workload, flows_of
 from raytx.orchestrator.testing.simulation.world import ViolationError
 from raytx.orchestrator.user_code import (
     Tracebacks,
@@ -113,7 +114,7 @@ class Results:
     """The results of a plan.
 
     Attributes:
-        contracts: reports of the services that the sagas use.
+        contracts: reports of the services that the sagas use, and of the flows.
         sweeps: crash sweeps, by saga.
         explored: random schedules, by saga.
         shrunk: the first violation of the simulator, reduced to as few faults as possible, and its
@@ -158,7 +159,8 @@ def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
         text = import_error_message(plan.target, error, "package.module:saga or package.module:app")
         raise DefiniteError(ErrorCode.CONFIG, text) from None
     if isinstance(found, App):
-        return found, plan.target, [saga.name for saga in found.sagas if saga.example is not None]
+        names = [saga.name for saga in found.sagas if saga.example is not None]
+        return found, plan.target, list(dict.fromkeys(names))
     if not isinstance(found, Saga):
         raise DefiniteError(
             ErrorCode.CONFIG,
@@ -204,12 +206,18 @@ def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
 def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
     _check_database_options(plan, app)
+    for flow in flows_of(app):
+        for event in flow.events if flow.name in names else ():
+            # Without sample bodies, every wait would merely time out
+            bodies_of(event)
     if "contract" in plan.parts:
         began_s = time.monotonic()
         results.contracts = _check_contracts(plan, app, names)
         results.elapsed_s["contract"] = time.monotonic() - began_s
     # The sweep would repeat a handler that raises until every deadline, which takes minutes
-    if "sweep" in plan.parts and (results.ok or not results.tracebacks):
+    raises = bool(results.tracebacks) and not results.ok
+    has_wrong_flow = any(report.is_flow and not report.ok for report in results.contracts)
+    if "sweep" in plan.parts and not raises and not has_wrong_flow:
         began_s = time.monotonic()
         for name in names:
             with _simulator(replace(plan, on_disk=False), path, name) as one:
@@ -249,7 +257,8 @@ def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractRep
     check = partial(
         check_app,
         app,
-        services={step.service for name in sagas for step in app.saga(name).steps},
+        services={service for name in sagas for service in services_of(app.saga(name))},
+        flows=sagas,
         ignore_keys=plan.ignore_keys,
         ignore_attributes=plan.ignore_attributes,
     )
@@ -354,12 +363,11 @@ def render(plan: Plan, done: Results) -> RenderableType:
         "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
     )
     for report in done.contracts:
-        checks = f"{len(report.checks)} rules, {report.cases} random cases, seed {report.seed}"
         table.add_row(
             "contract",
             report.service,
             f"{sum(report.checks.values()):,} checks",
-            checks,
+            _checked(report),
             str(len(report.findings)),
         )
     for name, swept in done.sweeps.items():
@@ -376,7 +384,9 @@ def render(plan: Plan, done: Results) -> RenderableType:
             _explored(explored),
             str(int(explored.violation is not None)),
         )
-    return Group(table, *map(Text, [*_violations(plan, done), *tell_raised(done.tracebacks)]))
+    notes = [f"note: {r.service}: {note}" for r in done.contracts if r.ok for note in r.notes]
+    lines = [*notes, *_violations(plan, done), *tell_raised(done.tracebacks)]
+    return Group(table, *map(Text, lines))
 
 
 def to_json(plan: Plan, done: Results) -> dict[str, Any]:
@@ -389,6 +399,8 @@ def to_json(plan: Plan, done: Results) -> dict[str, Any]:
                 "ok": r.ok,
                 "checks": sum(r.checks.values()),
                 "findings": [str(f) for f in r.findings],
+                "notes": list(r.notes),
+                "is_flow": r.is_flow,
             }
             for r in done.contracts
         ],
@@ -425,6 +437,13 @@ def progress_line(saga: str, explored: Explored) -> str:
 
 def _rate(explored: Explored) -> float:
     return explored.schedules / explored.cpu_s if explored.cpu_s else 0.0
+
+
+def _checked(report: ContractReport) -> str:
+    rules = f"{len(report.checks)} rules"
+    if report.is_flow:
+        return f"{rules}, {report.cases:,} runs of the flow"
+    return f"{rules}, {report.cases} random cases, seed {report.seed}" if report.cases else rules
 
 
 def _outcomes(swept: SweepReport) -> str:

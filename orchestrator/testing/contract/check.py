@@ -3,18 +3,26 @@
 A service may declare what may differ: keys of its state that only count (`ignore_keys`), and
 attributes that hold no state (`ignore_attributes`). The check cannot see that the order of a set of
 strings differs between processes, nor effects outside the process.
+
+A serializable service has no rollback handlers, and raytx orders its concurrent steps. Its handlers
+must only answer, be deterministic and keep nothing outside the state. `flows.py` checks flows.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic import BaseModel
 
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.flow_run import Commit, Fail, Next
 from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.records import LoggedStep, StepAnswer
 from raytx.orchestrator.core.saga import (
+    AbortReason,
     BuilderError,
     Context,
     Saga,
@@ -22,23 +30,28 @@ from raytx.orchestrator.core.saga import (
     decode_plain,
     encode_plain,
 )
+from raytx.orchestrator.core.tx import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, refuse_own_tables
+from raytx.orchestrator.testing.contract.flows import FlowCheck
 from raytx.orchestrator.testing.contract.harness import (
     ContractHarness,
     Sample,
     SideEffectCheck,
     transaction_id,
 )
-from raytx.orchestrator.testing.contract.report import ContractReport, Rule, Verdicts
+from raytx.orchestrator.testing.contract.report import ContractReport, Rule, Verdicts, differences
 from raytx.orchestrator.testing.contract.rules import (
     PAIRED,
     SINGLE,
     SINGLE_PREPARED,
     ConflictingRequests,
     check_query,
+    expect_answer,
     first_answer,
+    replays,
+    replays_after,
     run_random_case,
     sample_queries,
 )
@@ -65,10 +78,13 @@ def check_app(
     ignore_keys: Collection[str] = (),
     ignore_attributes: Collection[str] = (),
     database: ScratchDatabase | None = None,
+    flows: Collection[str] | None = None,
 ) -> list[ContractReport]:
-    """Check an app's services on the requests that its sagas' examples send them.
+    """Check an app's flows, and its services on the requests that the examples send them.
 
-    Each check begins with the state after the app's opening transactions.
+    Each check begins with the state after the app's opening transactions. A flow runs with each
+    compensating step refused, and with each sample body and the timeout of each event, so that the
+    requests of its fallbacks are checked too.
 
     Args:
         app: services, sagas with `example`, `opening`.
@@ -80,26 +96,43 @@ def check_app(
         ignore_keys: prefixes of keys of the state that may differ, such as statistics.
         ignore_attributes: names of attributes of a service that may change, such as connections.
         database: the scratch database of an app with a `SqlService`; `raytx test` passes it.
+        flows: names of the flows to report on; None = all that have an example and use one of the
+            services.
+
+    Returns:
+        A report for each service, then one for each flow.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION where an example or the opening is wrong.
+        DefiniteError: E_SAGA_DEFINITION where an example or the opening is wrong, or an event
+            needs sample bodies.
     """
     if database is None:
         refuse_own_tables(app.services, NOT_IN_MEMORY)
-    recording = record(app, examples, database)
-    return [
+    run = _CleanRun(app, seed, ignore_keys, ignore_attributes, database)
+    entries = run.run_opening()
+    checks = run.run_examples(examples)
+    reports = [
         _Check(
             service,
-            recording.samples[service.name],
-            recording.entries[service.name],
+            list(run.recorded[service.name].samples),
+            entries[service.name],
             seed,
             ignore_keys,
             ignore_attributes,
             database,
-        ).run(_case_numbers(cases, case))
+        ).run(_case_numbers(cases, case), recorded=run.recorded[service.name])
         for service in app.services
         if not services or service.name in services
     ]
+    if flows is None:
+        flows = [one.name for one in checks if not services or services_of(one) & {*services}]
+    return reports + [check.report(app) for flow, check in checks.items() if flow.name in flows]
+
+
+def services_of(saga: Saga) -> set[str]:
+    """Return the names of the services that a saga or flow may use."""
+    listed = saga.services if isinstance(saga, Flow) else ()
+    return {step.service for step in saga.steps} | {service.name for service in listed}
 
 
 def check_service(
@@ -172,6 +205,20 @@ def _case_numbers(cases: int, case: int | None) -> Sequence[int]:
     return range(cases) if case is None else (case,)
 
 
+@dataclass(slots=True)
+class _Recorded:
+    """What the examples have shown of one service."""
+
+    verdicts: Verdicts
+    # Whether a flow may use it. Which operations a flow calls is then known only by running it
+    in_flow: bool
+    samples: dict[Sample, None] = field(default_factory=dict)
+    # Operations that were accepted, possibly only after other steps
+    accepted: set[str] = field(default_factory=set)
+    # Operations that an example calls without any refusal or event before
+    unconditional: set[str] = field(default_factory=set)
+
+
 class _Check:
     def __init__(  # noqa: PLR0917
         self,
@@ -195,18 +242,27 @@ class _Check:
         )
 
     def run(
-        self, cases: Sequence[int], queries: Mapping[str, Sequence[bytes]] | None = None
+        self,
+        cases: Sequence[int],
+        queries: Mapping[str, Sequence[bytes]] | None = None,
+        recorded: _Recorded | None = None,
     ) -> ContractReport:
+        verdicts, locks = self._verdicts, self._service.is_serializable
         answers = self._singles()
         for name, model in self._service.models_of_queries().items():
             requests = (queries or {}).get(name) or sample_queries(model, self._samples)
             check_query(self._harness, name, requests, self._samples)
         conflicting = ConflictingRequests(self._harness, self._samples)
         self._pairs(conflicting)
+        cases = () if locks else cases
         for case in cases if self._samples else ():
-            run_random_case(self._harness, conflicting, self._verdicts, case)
-        self._check_coverage(answers)
-        verdicts = self._verdicts
+            run_random_case(self._harness, conflicting, verdicts, case)
+        if recorded is not None and (recorded.in_flow or locks):
+            # Some requests make sense only after the earlier steps of their transaction
+            verdicts.checks += recorded.verdicts.checks
+            for key, finding in recorded.verdicts.found.items():
+                verdicts.found.setdefault(key, finding)
+        notes = tuple(self._check_coverage(answers, recorded))
         return ContractReport(
             self._service.name,
             verdicts.seed,
@@ -214,6 +270,7 @@ class _Check:
             dict(verdicts.checks),
             {name: dict(counts) for name, counts in answers.items()},
             tuple(verdicts.found.values()),
+            notes,
         )
 
     def _singles(self) -> Mapping[str, Mapping[str, int]]:
@@ -223,66 +280,45 @@ class _Check:
             answers[sample.operation][_answer_name(answer.status)] += 1
             if answer.code:
                 self._refusal_codes.setdefault(sample.operation, set()).add(answer.code)
-            for rule in (*SINGLE, *SINGLE_PREPARED) if sample.prepares else SINGLE:
+            rules = (*SINGLE, *SINGLE_PREPARED) if sample.prepares else SINGLE
+            for rule in (replays,) if self._harness.locks else rules:
                 rule(self._harness, sample)
         return answers
 
     def _pairs(self, conflicting: ConflictingRequests) -> None:
         for one, other in conflicting.pairs():
-            for rule in PAIRED:
+            for rule in (replays_after,) if self._harness.locks else PAIRED:
                 rule(self._harness, one, other)
 
-    def _check_coverage(self, answers: Mapping[str, Mapping[str, int]]) -> None:
+    def _check_coverage(
+        self, answers: Mapping[str, Mapping[str, int]], recorded: _Recorded | None
+    ) -> Iterator[str]:
+        """Yield a note for each operation that a correct flow may leave unchecked."""
         for operation, counts in answers.items():
+            is_covered = bool(counts.get("yes"))
+            if recorded is not None and (recorded.in_flow or self._harness.locks):
+                is_covered |= operation in recorded.accepted
             codes = ", ".join(sorted(self._refusal_codes.get(operation, ())))
             problem = (
                 f"no sample request was accepted{f' ({codes})' if codes else ''}, so almost "
                 "nothing was checked: give the app an `opening` that makes them possible, or add "
                 "requests or examples that are accepted"
             )
-            self._verdicts.expect(Rule.COVERED, bool(counts.get("yes")), operation, problem)
+            if is_covered or recorded is None or not recorded.in_flow:
+                self._verdicts.expect(Rule.COVERED, is_covered, operation, problem)
+            elif not counts:
+                yield (
+                    f"{operation} was not checked, because no example reaches it: add one that "
+                    "does, or use check_service"
+                )
+            elif operation in recorded.unconditional:
+                self._verdicts.expect(Rule.COVERED, is_covered, operation, problem)
+            else:
+                yield f"{operation}: {problem}"
 
 
 def _answer_name(status: Status) -> str:
     return "yes" if status is Status.ACK else status.name.lower()
-
-
-class Recording(NamedTuple):
-    """The initial state and the sample requests of a contract check."""
-
-    # By service, its journal after the opening transactions.
-    entries: Mapping[str, Sequence[Any]]
-    # By service, different requests.
-    samples: Mapping[str, Sequence[Sample]]
-
-
-def record(
-    app: App, examples: int = EXAMPLES, database: ScratchDatabase | None = None
-) -> Recording:
-    """Run the app's opening transactions, then the first examples of every saga that has any.
-
-    Raises:
-        DefiniteError: E_SAGA_DEFINITION where an opening or example does not fit, or an opening
-            transaction aborts.
-    """
-    run = _CleanRun(app, database)
-    for number, (saga, given) in enumerate(app.opening_inputs()):
-        refused = run.transact(saga, _sent(saga, given))
-        if refused is not None:
-            reply = (
-                f"{refused.step} answered {refused.status.name} {refused.code} {refused.message}"
-            )
-            raise DefiniteError(
-                ErrorCode.SAGA_DEFINITION,
-                f"opening {number} of the app was aborted: {saga.name}: {reply}",
-            )
-    entries = {name: list(harness.journal.entries) for name, harness in run.harnesses.items()}
-    if database is not None:
-        database.save()
-    for saga in app.sagas:
-        for number in range(examples if saga.example else 0):
-            run.transact(saga, _sent(saga, saga.sample(number)))
-    return Recording(entries, {name: list(found) for name, found in run.samples.items()})
 
 
 def _sent(saga: Saga, given: BaseModel) -> BaseModel:
@@ -297,57 +333,177 @@ def _sent(saga: Saga, given: BaseModel) -> BaseModel:
     return read
 
 
+class _Held(NamedTuple):
+    """A step that was sent, and its service's state before that."""
+
+    step: Step | FlowStep
+    sample: Sample
+    before: dict[str, bytes]
+
+
 class _CleanRun:
     """All services of an app, and one transaction after the other without faults."""
 
-    def __init__(self, app: App, database: ScratchDatabase | None) -> None:
-        self.harnesses = {
-            service.name: ContractHarness(
-                service, SideEffectCheck(service, Verdicts(0), ()), database=database
-            )
-            for service in app.services
+    def __init__(
+        self,
+        app: App,
+        seed: int,
+        ignore_keys: Collection[str],
+        ignore_attributes: Collection[str],
+        database: ScratchDatabase | None,
+    ) -> None:
+        self._app, self._seed, self._database = app, seed, database
+        flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]
+        in_flows = {name for flow in flows for name in services_of(flow)}
+        self.recorded = {
+            name: _Recorded(Verdicts(seed), name in in_flows) for name in app.by_service
         }
-        self.samples: dict[str, dict[Sample, None]] = {service.name: {} for service in app.services}
+        self._harnesses = {
+            name: ContractHarness(
+                service,
+                SideEffectCheck(service, self.recorded[name].verdicts, ignore_attributes),
+                ignored=ignore_keys,
+                database=database,
+            )
+            for name, service in app.by_service.items()
+        }
         self._number = OPENING
+        self._held: list[_Held] = []
 
-    def transact(self, saga: Saga, given: BaseModel) -> Reply | None:
-        """Run one transaction to its end; return the reply that aborted it, or None."""
+    def run_opening(self) -> dict[str, list[Any]]:
+        """Run the app's opening transactions, and return each service's journal."""
+        for number, (saga, given) in enumerate(self._app.opening_inputs()):
+            if isinstance(saga, Flow):
+                last = FlowCheck(saga, self, self._seed).transact(_payload(saga, given))
+                refused = f"{last.code} {last.message}" if isinstance(last, Fail) else ""
+            else:
+                refused = self._transact(saga, _sent(saga, given))
+            if refused:
+                raise DefiniteError(
+                    ErrorCode.SAGA_DEFINITION,
+                    f"opening {number} of the app was aborted: {saga.name}: {refused}",
+                )
+        if self._database is not None:
+            self._database.save()
+        return {name: list(one.journal.entries) for name, one in self._harnesses.items()}
+
+    def run_examples(self, count: int) -> dict[Flow, FlowCheck]:
+        """Run the first examples of every saga and flow that has any."""
+        checks = {}
+        for saga in (saga for saga in self._app.sagas if saga.example):
+            if isinstance(saga, Flow):
+                checks[saga] = FlowCheck(saga, self, self._seed)
+            for number in range(count):
+                if isinstance(saga, Flow):
+                    checks[saga].explore(_payload(saga, saga.sample(number)))
+                else:
+                    self._transact(saga, _sent(saga, saga.sample(number)))
+        return checks
+
+    def begin(self) -> str:
         self._number += 1
-        sent: list[tuple[Step, Sample]] = []
+        self._held = []
+        for harness in self._harnesses.values():
+            harness.sent.clear()
+        return transaction_id(self._number)
+
+    def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
+        sample = Sample(step.operation, prepares=True, request=step.request)
+        if unconditional:
+            self.recorded[step.service].unconditional.add(step.operation)
+        reply = self._prepare(step, sample)
+        expect_answer(self._harnesses[step.service], sample, reply)
+        if reply.status is Status.YES:
+            return StepAnswer(step.name, reply.result)
+        # A step that is put off or fails would be retried until its timeout
+        code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
+        return StepAnswer(step.name, b"", code, reply.message)
+
+    def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
+        if isinstance(last, Commit) and keep:
+            self._finish(last.commits)
+        else:
+            self._roll_back()
+        if isinstance(last, Commit):
+            for step in last.end.performs:
+                sample = Sample(step.operation, prepares=False, request=step.request)
+                self.recorded[step.service].samples.setdefault(sample)
+                if keep:
+                    self._send(Kind.PERFORM, step, sample)
+        elif isinstance(last, Fail):
+            reason = AbortReason(last.code, last.message, last.service, last.step)
+            self._sample_after_abort(flow, flow.decode_input(payload), reason)
+
+    def _transact(self, saga: Saga, given: BaseModel) -> str:
+        """Run one transaction to its end; return why it aborted, or ""."""
+        self.begin()
+        self._sample_after_abort(saga, given, AbortReason(ErrorCode.CANCELLED, "by the test"))
         results: dict[str, Any] = {}
         for step in _in_order(saga, saga.prepares):
-            sample = self._sample(saga, step, given, results)
-            sent.append((step, sample))
-            reply = self._send(Kind.PREPARE, step, sample)
+            self.recorded[step.service].unconditional.add(step.operation)
+            reply = self._prepare(step, self._sample(saga, step, given, results))
             if reply.status is not Status.YES:
-                self._finish(Kind.ROLLBACK, sent)
-                return reply
+                self._finish(())
+                return f"{reply.step} answered {reply.status.name} {reply.code} {reply.message}"
             results[step.name] = decode_plain(reply.result)
-        self._finish(Kind.COMMIT, sent)
+        self._finish(results)
         for step in _in_order(saga, saga.performs):
             reply = self._send(Kind.PERFORM, step, self._sample(saga, step, given, results))
             results[step.name] = decode_plain(reply.result)
-        return None
+        return ""
+
+    def _sample_after_abort(self, saga: Saga, given: BaseModel, reason: AbortReason) -> None:
+        for step in saga.abort_performs:
+            self._sample(saga, step, given, {}, reason)
 
     def _sample(
-        self, saga: Saga, step: Step, given: BaseModel, results: Mapping[str, Any]
+        self,
+        saga: Saga,
+        step: Step,
+        given: BaseModel,
+        results: Mapping[str, Any],
+        abort: AbortReason | None = None,
     ) -> Sample:
-        seen = {name: results[name] for name in sorted(saga.ancestors[step.name])}
+        seen = {} if abort else {name: results[name] for name in sorted(saga.ancestors[step.name])}
         try:
-            request = step.build(Context(transaction_id(self._number), given, seen))
+            request = step.build(Context(transaction_id(self._number), given, seen, abort))
         except BuilderError as error:
             text = f"saga {saga.name!r}, step {step.name!r}: its request builder {error}"
             raise DefiniteError(ErrorCode.BUILDER_FAILED, text) from error
-        sample = Sample(step.operation, not step.after_commit, request)
-        self.samples[step.service].setdefault(sample)
+        sample = Sample(step.operation, not step.is_performed, request)
+        self.recorded[step.service].samples.setdefault(sample)
         return sample
 
-    def _finish(self, kind: Kind, sent: Sequence[tuple[Step, Sample]]) -> None:
-        for step, sample in sent:
-            self._send(kind, step, sample)
+    def _prepare(self, step: Step | FlowStep, sample: Sample) -> Reply:
+        self.recorded[step.service].samples.setdefault(sample)
+        self._held.append(_Held(step, sample, self._harnesses[step.service].state()))
+        return self._send(Kind.PREPARE, step, sample)
 
-    def _send(self, kind: Kind, step: Step, sample: Sample) -> Reply:
-        return self.harnesses[step.service].send(kind, self._number, sample)
+    def _finish(self, commits: Collection[str]) -> None:
+        for step, sample, _ in self._held:
+            self._send(Kind.COMMIT if step.name in commits else Kind.ROLLBACK, step, sample)
+
+    def _roll_back(self) -> None:
+        is_restored = True
+        for step, sample, before in reversed(self._held):
+            harness = self._harnesses[step.service]
+            self._send(Kind.ROLLBACK, step, sample)
+            # After a wrong rollback, the earlier steps are not to blame
+            if is_restored and not harness.locks:
+                left = differences(before, harness.state())
+                problem = "after the rollback, the state is not that before the prepare"
+                harness.expect(Rule.RESTORES, not left, sample, problem, difference=left)
+                is_restored = not left
+
+    def _send(self, kind: Kind, step: Step | FlowStep | LoggedStep, sample: Sample) -> Reply:
+        reply = self._harnesses[step.service].send(kind, self._number, sample, step.name)
+        if kind in (Kind.PREPARE, Kind.PERFORM) and reply.status in (Status.YES, Status.ACK):
+            self.recorded[step.service].accepted.add(step.operation)
+        return reply
+
+
+def _payload(flow: Flow, given: BaseModel) -> bytes:
+    return flow.encode_input(_sent(flow, given))
 
 
 def _in_order(saga: Saga, steps: Sequence[Step]) -> list[Step]:

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.local import LocalService
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import (
+    ALL_EXECUTIONS,
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -49,6 +50,8 @@ class Message(NamedTuple):
     kind: Kind
     number: int
     sample: Sample
+    # Only where a transaction has several steps of one operation
+    step: str = ""
 
     def __str__(self) -> str:
         request = (
@@ -155,6 +158,10 @@ class ContractHarness:
         self._is_stale = False
         self._participant = self._open()
 
+    @property
+    def locks(self) -> bool:
+        return self._service.is_serializable
+
     def fork(self) -> ContractHarness:
         if self._database is not None:
             assert not self.sent, "a database can only return to its saved contents"
@@ -171,10 +178,10 @@ class ContractHarness:
         self.sent.append("(the service is restarted)")
         self._participant = self._open()
 
-    def send(self, kind: Kind, number: int, sample: Sample) -> Reply:
+    def send(self, kind: Kind, number: int, sample: Sample, step: str = "") -> Reply:
         """Send one message; check that a refusal or failure changed nothing; return the reply."""
         before = self.state()
-        (reply,) = self.send_all([Message(kind, number, sample)])
+        (reply,) = self.send_all([Message(kind, number, sample, step)])
         if reply.status in _NOTHING_DONE:
             left = differences(before, self.state())
             self.expect(
@@ -282,13 +289,19 @@ class ContractHarness:
         request = message.sample.request if message.kind in (Kind.PREPARE, Kind.PERFORM) else b""
         return Command(
             transaction_id(message.number),
-            message.sample.operation,
+            message.step or message.sample.operation,
             message.kind,
             self._attempts,
             1,
             message.sample.operation,
             request,
+            execution=self._execution_of(message.kind),
         )
+
+    def _execution_of(self, kind: Kind) -> int:
+        if not self._service.is_serializable:
+            return 0
+        return ALL_EXECUTIONS if kind is Kind.ROLLBACK else 1
 
     def _turn(self) -> list[Reply]:
         mails = self._participant.turn(BEGAN_MS, 0)

@@ -15,7 +15,7 @@ SHOWN_TEXT_MAX = 100
 
 
 class Rule(Enum):
-    """The requirements of the protocol for every service."""
+    """The requirements of the protocol for every service and flow."""
 
     COVERED = "every operation has a sample request that is accepted"
     ANSWERS = "prepare and perform answer sample requests instead of raising"
@@ -32,15 +32,17 @@ class Rule(Enum):
     CODEC = "requests and results are the same after encoding and decoding"
     QUERIES = "a query answers without writing, and the same until something changes"
     LATE_ANSWER = "an asynchronous part that answers after the rollback changes nothing"
+    DETERMINISTIC = "a flow asks for the same steps and waits whenever it is replayed"
+    RUNS = "a flow awaits every call, uses no asyncio, and raises nothing but Abort"
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A rule that a service breaks.
+    """A rule that a service or flow breaks.
 
     Attributes:
         rule: the rule.
-        operation: the operation that breaks it.
+        operation: the operation or flow that breaks it.
         told: what happened, for a person.
         request: the sample request, as plain data.
         difference: keys of the state that differ, with expected and found value.
@@ -70,15 +72,17 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class ContractReport:
-    """The result of the check of one service.
+    """The result of the check of one service or flow.
 
     Attributes:
         service: its name.
         seed: of the random cases.
-        cases: number of random cases.
+        cases: number of random cases; for a flow, of the paths through its function.
         checks: how often each rule was checked.
         answers: how often each operation answered sample requests with yes, no, not_yet or error.
         findings: broken rules, at most one for each rule and operation.
+        notes: what could not be checked, and how to change that.
+        is_flow: whether `service` names a flow.
     """
 
     service: str
@@ -87,6 +91,8 @@ class ContractReport:
     checks: Mapping[Rule, int]
     answers: Mapping[str, Mapping[str, int]]
     findings: tuple[Finding, ...]
+    notes: tuple[str, ...] = ()
+    is_flow: bool = False
 
     @property
     def ok(self) -> bool:
@@ -98,8 +104,9 @@ class ContractReport:
         findings = f"{count} finding{'s' if count > 1 else ''}"
         verdict = "keeps the contract" if self.ok else f"breaks the contract: {findings}"
         checks = f"{sum(self.checks.values())} checks, seed {self.seed}"
-        first = f"service {self.service} {verdict} ({checks})"
-        return "\n".join([first, *(str(finding) for finding in self.findings)])
+        first = f"{'flow' if self.is_flow else 'service'} {self.service} {verdict} ({checks})"
+        notes = (f"note: {note}" for note in self.notes)
+        return "\n".join([first, *(str(finding) for finding in self.findings), *notes])
 
 
 @dataclass(slots=True)

@@ -66,11 +66,17 @@ CONFLICTING_SHARE = 0.6
 def first_answer(harness: ContractHarness, sample: Sample) -> Reply:
     """Send a sample request in the initial state; it must be answered, not fail."""
     reply = harness.fork().send(PREPARE if sample.prepares else PERFORM, _A, sample)
+    expect_answer(harness, sample, reply)
+    return reply
+
+
+def expect_answer(harness: ContractHarness, sample: Sample, reply: Reply) -> None:
+    instead = "Refused" if harness.locks else "Refused or NotYet"
     harness.expect(
         Rule.ANSWERS,
         reply.status is not Status.ERROR,
         sample,
-        f"it raised {reply.message}: return Refused or NotYet instead, since an exception is "
+        f"it raised {reply.message}: return {instead} instead, since an exception is "
         "retried until the deadline",
     )
     harness.expect(
@@ -79,7 +85,6 @@ def first_answer(harness: ContractHarness, sample: Sample) -> Reply:
         sample,
         f"the sample request is invalid: {reply.message}",
     )
-    return reply
 
 
 def restores(harness: ContractHarness, sample: Sample) -> None:
@@ -306,6 +311,26 @@ def late_answer(harness: ContractHarness, sample: Sample) -> None:
     fork.expect(
         Rule.LATE_ANSWER, answers == expected, sample, f"expected {expected}, answered {answers}"
     )
+
+
+def replays_after(harness: ContractHarness, sample: Sample, other: Sample) -> None:
+    """Run a locking step, twice, on the state that another transaction has committed."""
+    runs = []
+    for _ in range(2):
+        fork = harness.fork()
+        if fork.send(PREPARE, _B, other).status is not Status.YES:
+            return
+        fork.send(COMMIT, _B, other)
+        reply = fork.send(PREPARE, _A, sample)
+        expect_answer(fork, sample, reply)
+        if reply.status is Status.YES:
+            fork.send(COMMIT, _A, sample)
+        runs.append((reply, fork.state()))
+    (first, state), (again, other_state) = runs
+    left = differences(state, other_state)
+    problem = f"the same step was answered {_describe(first)}, and then {_describe(again)}"
+    holds = same_answer(first, again) and not left
+    fork.expect(Rule.REPLAYS, holds, sample, problem, difference=left)
 
 
 def _describe(reply: Reply) -> str:

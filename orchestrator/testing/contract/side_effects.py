@@ -7,10 +7,14 @@ import gc
 import random
 import sys
 import sysconfig
+import time
+import traceback
 import types
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from enum import Enum
+from itertools import takewhile
 from pathlib import PurePath
 from types import FrameType
 from typing import Any
@@ -45,6 +49,7 @@ _OF_A_PROCESS = frozenset({"id", "hash"})
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
 # It times the handlers of a `SqlService`
 _SQL_RUNTIME = "raytx.actors.runtime.sql_actor"
+_RUNTIME = ("raytx.orchestrator.", "raytx.actors.runtime.")
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
 # The instance behind the functions of the module `random`.
 _SHARED_RANDOM = random.random.__self__  # type: ignore[attr-defined]
@@ -122,23 +127,36 @@ def _quietly(value: Any) -> Any:
         return value.__reduce_ex__(4)
 
 
-class NondeterminismCheck:
-    """Runs code and records its nondeterministic calls, each with file and line."""
+@contextmanager
+def collector_paused() -> Iterator[None]:
+    collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if collecting:
+            gc.enable()
 
-    def __init__(self) -> None:
+
+class NondeterminismCheck:
+    """Runs code and records its nondeterministic calls, each with file and line.
+
+    With `sleeps`, it also records `time.sleep`.
+    """
+
+    def __init__(self, *, sleeps: bool = False) -> None:
         self._asked: list[str] = []
+        self._sleeps = sleeps
 
     def run(self, code: Callable[[], Any]) -> Any:
-        before, collecting = sys.getprofile(), gc.isenabled()
+        before = sys.getprofile()
         # A callback of the garbage collector may read the clock, which is not the handler's doing.
-        gc.disable()
-        sys.setprofile(self._note)
-        try:
-            return code()
-        finally:
-            sys.setprofile(before)
-            if collecting:
-                gc.enable()
+        with collector_paused():
+            sys.setprofile(self._note)
+            try:
+                return code()
+            finally:
+                sys.setprofile(before)
 
     def take(self) -> list[str]:
         asked, self._asked = self._asked, []
@@ -147,11 +165,28 @@ class NondeterminismCheck:
     def _note(self, frame: FrameType, event: str, called: Any) -> None:
         if event != "c_call":
             return
-        what = _source(called, frame)
+        is_sleep = self._sleeps and called is time.sleep
+        what = "a blocking sleep (time.sleep)" if is_sleep else _source(called, frame)
         if what and not _is_exempt(frame):
+            frame = _app_frame(frame)
             self._asked.append(
                 f"{what} in {PurePath(frame.f_code.co_filename).name}, line {frame.f_lineno}"
             )
+
+
+def _app_frame(innermost: FrameType) -> FrameType:
+    """Return the app's frame that has led to a call in a library, such as `uuid` or `random`."""
+    frames = (frame for frame, _ in traceback.walk_stack(innermost))
+    called = list(takewhile(lambda one: one.f_code is not NondeterminismCheck.run.__code__, frames))
+    outside = [
+        frame
+        for frame in called
+        if not frame.f_globals.get("__name__", "").startswith(_RUNTIME)
+        and frame.f_globals.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names
+    ]
+    own = [frame for frame in outside if not frame.f_code.co_filename.startswith(_LIBRARIES)]
+    # An installed app is the outermost package that raytx has called
+    return (own or outside[-1:] or [innermost])[0]
 
 
 def _source(called: Any, frame: FrameType) -> str:
