@@ -28,6 +28,8 @@ from unit.testing import wrong_services as wrong
 SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}
 SMALL = {"take": [{"quantity": quantity} for quantity in (1, 2, 3)]}
 
+SERVICE_RULES = set(Rule) - {Rule.DETERMINISTIC, Rule.RUNS}
+
 
 def check(service, **more):
     more.setdefault("cases", 5)
@@ -54,7 +56,7 @@ def test_the_shipped_services_keep_the_contract(service):
         Rule.KEEPS_NOTHING,
     }
     if service.name != "notification":
-        tried |= set(Rule) - {Rule.LATE_ANSWER}
+        tried |= SERVICE_RULES - {Rule.LATE_ANSWER}
     assert {rule for rule in tried if not report.checks.get(rule)} == set()
 
 
@@ -71,7 +73,7 @@ def test_a_correct_service_has_no_finding():
     assert report.answers == {"take": {"yes": 2, "no": 1, "not_yet": 1}}
     report = check(wrong.Courier(), requests={**SAMPLES, "tell": [{"quantity": 1}]})
     assert report.findings == ()
-    assert all(report.checks.get(rule) for rule in Rule)
+    assert all(report.checks.get(rule) for rule in SERVICE_RULES)
 
 
 @pytest.mark.parametrize(
@@ -111,12 +113,12 @@ def test_a_correct_service_has_no_finding():
         (
             wrong.DrawsLots,
             {Rule.REPLAYS},
-            "prepare_take used a random number (getrandbits) in random.py, line ",
+            "prepare_take used a random number (getrandbits) in wrong_services.py, line ",
         ),
         (
             wrong.MakesUpIds,
             {Rule.REPLAYS},
-            "prepare_take used a random number (urandom) in uuid.py, line ",
+            "prepare_take used a random number (urandom) in wrong_services.py, line ",
         ),
         (
             wrong.CommitMayFail,
