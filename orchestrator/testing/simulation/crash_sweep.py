@@ -3,28 +3,103 @@
 No choice is random. The run without faults is deterministic, so its points and messages can be
 counted, and each trial has a fault at one or two of them. Whatever the outcome of the transaction
 is then, the guarantees must hold.
+
+A flow takes different paths. The sweep finds them by changing one thing at a time in a run that it
+has seen: the example, a refused step, or an event's body or timing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from math import isqrt
+from typing import NamedTuple
 
+from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.records import Begun, Staged
+from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Point
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.contract.events import bodies_of
+from raytx.orchestrator.testing.contract.report import short
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
-from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.process import LATE_MS
-from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
-from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
+from raytx.orchestrator.testing.simulation.schedule import settle
+from raytx.orchestrator.testing.simulation.scripted_cluster import (
+    EVERY_ROLE,
+    Milestone,
+    ScriptedCluster,
+)
 from raytx.orchestrator.testing.simulation.storage import InitialState
-from raytx.orchestrator.testing.simulation.workload import Workload
+from raytx.orchestrator.testing.simulation.workload import Signal, Workload
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
 KEY = "swept"
 MESSAGE_FAULTS = ("lose", "double", "swap", "late")
+EXAMPLES = 16
+CASES_MAX = 48
+# A flow may wait in a loop for an event that no sample body resembles; it is then cancelled
+WAITS_MAX = 32
+ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
+
+
+class Delivery(NamedTuple):
+    """How the event of a flow's wait arrives; waits are counted from 0."""
+
+    wait: int
+    event: str
+    item: str
+    timing: str
+    body: bytes
+
+    def __str__(self) -> str:
+        body = "" if self.timing == NEVER else f" with {short(decode_plain(self.body))}"
+        return f"{self.event} {f'for {self.item!r} ' if self.item else ''}comes {self.timing}{body}"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """The input of a run, and what services and senders do, apart from faults.
+
+    Attributes:
+        example: the number of the sample input.
+        refused: steps that their services refuse.
+        deliveries: events that do not come on time with their first sample body.
+        rival: whether the next example is submitted at the same time, to compete for locks.
+        cancelled: a step during whose prepare the caller cancels.
+    """
+
+    example: int = 0
+    refused: tuple[str, ...] = ()
+    deliveries: tuple[Delivery, ...] = ()
+    rival: bool = False
+    cancelled: str = ""
+
+    def described(self) -> list[str]:
+        return [
+            *([f"example {self.example}"] if self.example else ()),
+            *(f"step {step} is refused" for step in self.refused),
+            *map(str, self.deliveries),
+            *([f"example {self.example + 1} runs at the same time"] if self.rival else ()),
+            *([f"cancelled at step {self.cancelled}"] if self.cancelled else ()),
+        ]
+
+
+class Reached(NamedTuple):
+    """A step, or with no service a wait, that a flow has asked for."""
+
+    # Of the step or event; "" for a timer
+    name: str
+    service: str
+    # The operation, or the event's item
+    detail: str
+    # Where the run stood when the step was logged or the wait began; 0 for a locking step
+    points: int = 0
+    messages: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +111,17 @@ class Trial:
         crashes: points at which the running process crashes, counted from 1.
         power: whether a crash loses what was not synced.
         messages: number (from 1) and fault of messages.
+        case: input, refused steps and events.
+        restart: a role, or "*" for all, that crashes when the log has stored a flow's n-th stage
+            or wake, counted from 1.
     """
 
     refusing: str = ""
     crashes: tuple[int, ...] = ()
     power: bool = False
     messages: tuple[tuple[int, str], ...] = ()
+    case: Case = Case()
+    restart: tuple[str, int] | None = None
 
     def __str__(self) -> str:
         faults = [
@@ -49,6 +129,11 @@ class Trial:
             for point in self.crashes
         ]
         faults += [f"message {number}: {fault}" for number, fault in self.messages]
+        if self.restart:
+            role, number = self.restart
+            who = "every process" if role == EVERY_ROLE else role
+            faults.append(f"crash of {who} at stage or wake {number}")
+        faults += self.case.described()
         if self.refusing:
             faults.append(f"{self.refusing} refuses")
         return ", ".join(faults) or "no faults"
@@ -66,6 +151,8 @@ class TrialResult:
         trace: (simulated ms, what, who), in order.
         violation: guarantee and text; None where all guarantees held.
         marks: rows of the failure catalogue that occurred.
+        reached: the steps and waits of a flow, in order.
+        milestones: how many stages and wakes the log has stored.
     """
 
     trial: Trial
@@ -75,6 +162,8 @@ class TrialResult:
     trace: list[tuple[int, str, str]]
     violation: tuple[str, str] | None
     marks: Marks = field(default_factory=Marks)
+    reached: Sequence[Reached] = ()
+    milestones: int = 0
 
 
 @dataclass(slots=True)
@@ -95,23 +184,42 @@ class SweepReport:
 
 
 class Sweep:
-    """Sweeps one saga.
+    """Sweeps one case of a saga.
 
     Args:
-        workload: the saga, with its first sample input.
+        workload: the saga.
         initial: the state to begin with.
         refusing: a service that refuses to prepare, so that the transaction aborts; "" = none.
+        case: by default, the first sample input with every event on time.
+        since: skip the points and messages before this step or wait: another sweep has them.
     """
 
-    def __init__(self, workload: Workload, initial: InitialState, refusing: str = "") -> None:
-        self._workload, self._initial, self._refusing = workload, initial, refusing
-        self.base = self.run(Trial(refusing))
+    def __init__(
+        self,
+        workload: Workload,
+        initial: InitialState,
+        refusing: str = "",
+        case: Case | None = None,
+        since: Reached | None = None,
+    ) -> None:
+        self._workload, self._initial = workload, initial
+        self._undisturbed = Trial(refusing, case=case or Case())
+        self._skipped_points = since.points if since else 0
+        self._skipped_messages = since.messages if since else 0
+        self.base = self.run(self._undisturbed)
 
     def singles(self) -> Iterator[Trial]:
         """Yield a crash at every point; between write and sync also one with a loss of power."""
-        for number, name in enumerate(self.base.points, 1):
+        skipped = self._skipped_points
+        for number, name in enumerate(self.base.points[skipped:], skipped + 1):
             for power in _powers(name):
-                yield Trial(self._refusing, (number,), power)
+                yield replace(self._undisturbed, crashes=(number,), power=power)
+
+    def restarts(self) -> Iterator[Trial]:
+        """Yield a crash of the shard, and one of everything, at each stage and wake of a flow."""
+        for number in range(1, self.base.milestones + 1):
+            yield replace(self._undisturbed, restart=("shard-0", number))
+            yield replace(self._undisturbed, restart=(EVERY_ROLE, number), power=True)
 
     def pairs(self, count_max: int | None = None) -> Iterator[Trial]:
         """Yield pairs: after each single crash, a second one at each point that then follows.
@@ -123,7 +231,7 @@ class Sweep:
         for first in _spread(list(self.singles()), side):
             points = self.run(first).points
             seconds = [
-                Trial(self._refusing, (*first.crashes, number), power)
+                replace(first, crashes=(*first.crashes, number), power=power)
                 for number, name in enumerate(points[first.crashes[0] :], first.crashes[0] + 1)
                 for power in ((first.power,) if first.power else _powers(name))
             ]
@@ -131,21 +239,23 @@ class Sweep:
 
     def messages(self) -> Iterator[Trial]:
         """Yield each fault of each message: lost, repeated, overtaken, later than every timeout."""
-        for number in range(1, self.base.messages + 1):
+        for number in range(self._skipped_messages + 1, self.base.messages + 1):
             for fault in MESSAGE_FAULTS:
-                yield Trial(self._refusing, messages=((number, fault),))
+                yield replace(self._undisturbed, messages=((number, fault),))
 
     def run(self, trial: Trial) -> TrialResult:
-        options = Options(in_doubt_after_ms=2_000)
-        cluster = SimulatedCluster(self._initial, options, SeededRandom(1))
+        refusals = dict.fromkeys(trial.case.refused, SIMULATED_DECLINE)
+        cluster = ScriptedCluster(self._initial, 1, refusals)
         cluster.point_names = []
+        follower = _Follower(cluster, self._workload, trial)
         violation = None
         try:
             self._run(cluster, trial)
+            follower.check_decision()
         except ViolationError as error:
             violation = (error.guarantee, error.text)
         cluster.stores.close()
-        outcomes = [answer.outcome for answer in cluster.answers]
+        outcomes = [answer.outcome for answer in cluster.answers if answer.key == KEY]
         outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
         result = TrialResult(
             trial,
@@ -155,30 +265,106 @@ class Sweep:
             cluster.trace,
             violation,
             cluster.coverage.marks,
+            follower.reached,
+            follower.milestones,
         )
         cluster.dismantle()
         return result
 
-    def _run(self, cluster: SimulatedCluster, trial: Trial) -> None:
+    def _run(self, cluster: ScriptedCluster, trial: Trial) -> None:
         if trial.refusing:
             cluster.service_faults = {trial.refusing: FaultSettings(decline=1.0)}
-        cluster.start_all()
-        cluster.run_until(BOOT_MS)
-        cluster.watched = True
+        cluster.boot()
         cluster.points = cluster.messages = 0
         cluster.point_names = []
         cluster.crash_points = frozenset(trial.crashes)
         cluster.power_fails = trial.power
         cluster.message_faults = dict(trial.messages)
-        payload = self._workload.payload(0)
-        cluster.run_as(
-            cluster.client, lambda: cluster.client.submit(self._workload.saga.name, KEY, payload, 0)
-        )
+        keys = (KEY, "rival") if trial.case.rival else (KEY,)
+        for number, key in enumerate(keys, trial.case.example):
+            submit = partial(cluster.client.submit, self._workload.saga.name, key)
+            cluster.run_as(cluster.client, submit, self._workload.payload(number), 0)
         settle(cluster)
         if any(fault == "late" for _, fault in trial.messages):
             # The late message arrives now.
             cluster.run_until(cluster.now_ms + LATE_MS)
             settle(cluster)
+
+
+class _Follower:
+    """Sends a trial's events, crashes at its stage or wake, and notes what the flow reaches."""
+
+    def __init__(self, cluster: ScriptedCluster, workload: Workload, trial: Trial) -> None:
+        self.reached: list[Reached] = []
+        self.milestones = 0
+        self._cluster, self._flow, self._trial = cluster, workload.saga, trial
+        self._deliveries = {one.wait: one for one in trial.case.deliveries}
+        self._transaction = ""
+        self._waits = 0
+        self._late: Signal | None = None
+        if isinstance(self._flow, Flow):
+            cluster.on_milestone.append(self._stored)
+
+    def check_decision(self) -> None:
+        """Add the locking steps, which only the decision names, and report a faulty function."""
+        decided = self._cluster.decisions.get(self._transaction)
+        if decided is None or decided.flow is None:
+            return
+        self.reached += [Reached(s.name, s.service, s.operation) for s in decided.flow.locking]
+        if decided.code == ErrorCode.FLOW_FAILED:
+            self._cluster.violation("bug", decided.message)
+
+    def _stored(self, key: str, record: Milestone) -> None:
+        cluster = self._cluster
+        if key != KEY:
+            if isinstance(record, Staged) and record.wait and record.wait.event:
+                self._send(record.transaction, self._on_time(record.wait.event, record.wait.item))
+            return
+        self._transaction = record.transaction
+        if isinstance(record, Begun):
+            for delivery in self._deliveries.values():
+                if delivery.timing == EARLY:
+                    self._send(record.transaction, delivery)
+            return
+        self.milestones += 1
+        if self._trial.restart and self._trial.restart[1] == self.milestones:
+            cluster.kill(self._trial.restart[0])
+        if isinstance(record, Staged):
+            self._staged(record)
+        elif self._late is not None:
+            cluster.send_event(self._late)
+            self._late = None
+
+    def _staged(self, stage: Staged) -> None:
+        cluster, wait = self._cluster, stage.wait
+        at = cluster.points, cluster.messages
+        self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
+        if any(step.name == self._trial.case.cancelled for step in stage.steps):
+            # By then the shard has sent the prepare
+            cluster.plan(1, lambda: cluster.client.cancel(KEY))
+        if wait is None:
+            return
+        self.reached.append(Reached(wait.event, "", wait.item, *at))
+        number, self._waits = self._waits, self._waits + 1
+        if number >= WAITS_MAX:
+            cluster.plan(0, lambda: cluster.client.cancel(KEY))
+        elif wait.event:
+            delivery = self._deliveries.get(number)
+            # After a fault, the flow may take another path than the one that the case is for
+            if delivery is None or delivery.event != wait.event:
+                delivery = self._on_time(wait.event, wait.item)
+            delivery = delivery._replace(item=wait.item)
+            if delivery.timing == LATE:
+                self._late = Signal(stage.transaction, wait.event, wait.item, delivery.body)
+            elif delivery.timing == ON_TIME:
+                self._send(stage.transaction, delivery)
+
+    def _on_time(self, event: str, item: str) -> Delivery:
+        assert isinstance(self._flow, Flow)
+        return Delivery(0, event, item, ON_TIME, bodies_of(self._flow.by_event[event])[0])
+
+    def _send(self, transaction: str, delivery: Delivery) -> None:
+        self._cluster.send_event(Signal(transaction, delivery.event, delivery.item, delivery.body))
 
 
 def sweep(
@@ -188,24 +374,34 @@ def sweep(
     pairs_max: int | None = None,
     refusing: Iterable[str] | None = None,
 ) -> SweepReport:
-    """Sweep a saga: all single crashes, pairs of crashes and message faults.
+    """Sweep a saga or flow: all single crashes, pairs of crashes and message faults.
 
-    This is done with every service agreeing, and with each service refusing.
+    This is done with every service agreeing, and with each service refusing. Locking steps also
+    run beside a second transaction. A flow runs with each example that reaches another operation
+    or event, with each step refused, and with each event early, late, never and with each sample
+    body. It is also cancelled at the end of each path, and crashes at each stage and wake.
 
     Args:
         workload: the saga.
         books: the state to begin with: `Simulator(workload).books`.
         pairs_max: about so many pairs for each outcome, evenly spread; None = all of them.
         refusing: services that refuse, one after the other; None = every one that prepares.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION: an event needs sample bodies.
     """
     report = SweepReport()
-    if refusing is None:
-        refusing = list(dict.fromkeys(step.service for step in workload.saga.prepares))
-    for service in ("", *refusing):
-        one = Sweep(workload, books, service)
-        if not _count(report, "undisturbed", one.base):
-            return report
+    services = None if refusing is None else list(refusing)
+    find = _flow_sweeps if isinstance(workload.saga, Flow) else _saga_sweeps
+    sweeps = list(find(workload, books, services))
+    # A bug that needs no fault is the easiest to understand
+    if not all(_count(report, "undisturbed", one.base) for one in sweeps):
+        return report
+    if pairs_max is not None and isinstance(workload.saga, Flow):
+        pairs_max = pairs_max * len(report.outcomes) // len(sweeps)
+    for one in sweeps:
         for kind, trials in (
+            ("crashes at stages and wakes", one.restarts()),
             ("single crashes", one.singles()),
             ("messages", one.messages()),
             ("pairs of crashes", one.pairs(pairs_max)),
@@ -214,6 +410,85 @@ def sweep(
                 if not _count(report, kind, one.run(trial)):
                     return report
     return report
+
+
+def _saga_sweeps(
+    workload: Workload, books: InitialState, refusing: list[str] | None
+) -> Iterator[Sweep]:
+    prepares = workload.saga.prepares
+    locking = [step for step in prepares if step.service in workload.app.serializable]
+    if refusing is None:
+        refusing = list(dict.fromkeys(step.service for step in prepares if step not in locking))
+        cases = [Case(refused=(step.name,)) for step in locking]
+    else:
+        cases = []
+    for service in ("", *refusing):
+        yield Sweep(workload, books, service)
+    for case in [*cases, Case(rival=True)] if locking else ():
+        yield Sweep(workload, books, case=case)
+
+
+def _flow_sweeps(
+    workload: Workload, books: InitialState, refusing: list[str] | None
+) -> Iterator[Sweep]:
+    """Yield the examples that reach something new, then the variations of each new step or wait."""
+    waiting: deque[tuple[Case, Reached | None]] = deque((Case(n), None) for n in range(EXAMPLES))
+    # Further steps of one operation come last, so that a long loop does not crowd out a fallback
+    repeats: deque[tuple[Case, Reached | None]] = deque()
+    kinds: set[Hashable] = set()
+    varied: set[Hashable] = set()
+    count = 0
+    while (waiting or repeats) and count < CASES_MAX:
+        case, since = (waiting or repeats).popleft()
+        one = Sweep(workload, books, case=case, since=since)
+        reached = one.base.reached
+        found = {(at.service, at.detail) if at.service else at.name for at in reached}
+        is_example = case == Case(case.example)
+        if is_example and case.example and found <= kinds and one.base.violation is None:
+            continue
+        kinds |= found
+        count += 1
+        yield one
+        for changed, at in _variations(workload, case, reached, varied, refusing):
+            is_repeat = at is not None and any(
+                (other.service, other.detail) == (at.service, at.detail)
+                for other in reached[: reached.index(at)]
+                if other.service
+            )
+            (repeats if is_repeat else waiting).append((changed, at))
+
+
+def _variations(
+    workload: Workload,
+    case: Case,
+    reached: Sequence[Reached],
+    varied: set[Hashable],
+    refusing: list[str] | None,
+) -> Iterator[tuple[Case, Reached | None]]:
+    """Yield the cases that differ at one step or wait which no earlier case has varied."""
+    flow, waits = workload.saga, [at for at in reached if not at.service]
+    assert isinstance(flow, Flow)
+    new = [at for at in reached if at.service and (at.name, at.service) not in varied]
+    if compensating := [at for at in new if at.service not in workload.app.serializable]:
+        # Nothing else may roll back a fallback, or the last step
+        yield replace(case, cancelled=compensating[-1].name), compensating[-1]
+    for at in reached:
+        name = (at.name, at.service)
+        if name in varied or not at.name:
+            continue
+        varied.add(name)
+        if at.service in workload.app.serializable and "rival" not in varied:
+            varied.add("rival")
+            yield replace(case, rival=True), None
+        if not at.service:
+            first, *others = bodies_of(flow.by_event[at.name])
+            ways = [(timing, first) for timing in (EARLY, LATE, NEVER)]
+            for timing, body in [*ways, *((ON_TIME, body) for body in others)]:
+                delivery = Delivery(waits.index(at), at.name, at.detail, timing, body)
+                changed = replace(case, deliveries=(*case.deliveries, delivery))
+                yield changed, None if timing == EARLY else at
+        elif refusing is None or at.service in refusing:
+            yield replace(case, refused=(*case.refused, at.name)), at
 
 
 def _count(report: SweepReport, kind: str, result: TrialResult) -> bool:
