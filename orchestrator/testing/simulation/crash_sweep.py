@@ -44,6 +44,8 @@ EXAMPLES = 16
 CASES_MAX = 48
 # A flow may wait in a loop for an event that no sample body resembles; it is then cancelled
 WAITS_MAX = 32
+# Long enough to send a prepare, and then to log a cancel
+CANCEL_MS = 100
 ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
 
 
@@ -339,9 +341,9 @@ class _Follower:
         cluster, wait = self._cluster, stage.wait
         at = cluster.points, cluster.messages
         self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
-        if any(step.name == self._trial.case.cancelled for step in stage.steps):
-            # By then the shard has sent the prepare
-            cluster.plan(1, lambda: cluster.client.cancel(KEY))
+        for step in stage.steps:
+            if step.name == self._trial.case.cancelled:
+                self._cancel_during(step.service)
         if wait is None:
             return
         self.reached.append(Reached(wait.event, "", wait.item, *at))
@@ -358,6 +360,14 @@ class _Follower:
                 self._late = Signal(stage.transaction, wait.event, wait.item, delivery.body)
             elif delivery.timing == ON_TIME:
                 self._send(stage.transaction, delivery)
+
+    def _cancel_during(self, service: str) -> None:
+        """Cancel between a prepare and its vote, which is delayed by stopping the service."""
+        cluster = self._cluster
+        if process := cluster.roles.get(service):
+            cluster.freeze(process)
+            cluster.after(CANCEL_MS, None, partial(cluster.thaw, process))
+        cluster.plan(CANCEL_MS // 2, lambda: cluster.client.cancel(KEY))
 
     def _on_time(self, event: str, item: str) -> Delivery:
         assert isinstance(self._flow, Flow)

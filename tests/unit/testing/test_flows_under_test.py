@@ -245,3 +245,16 @@ def test_the_sweep_finds_a_bug_without_the_contract_check(swept, letter, text) -
     assert failed is not None
     assert failed.violation[0] == letter
     assert text in failed.violation[1]
+
+
+def test_the_sweep_rolls_back_a_fallback_that_is_the_last_step() -> None:
+    async def run(tx: Tx, parcel: Parcel) -> None:
+        try:
+            await tx.step("courier.book", parcel)
+        except StepFailed:
+            await tx.step("post.book", parcel)
+
+    sweeps = sweeps_of(app_of(run, Carrier("courier"), Carrier("post", leaks=True)))
+    assert {str(one.base.trial): one.base.violation for one in sweeps if one.base.violation} == {
+        "step book is refused, cancelled at step book.2": ("C", "post: a booking is left")
+    }
