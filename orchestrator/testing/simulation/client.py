@@ -25,7 +25,7 @@ from raytx.orchestrator.core.messages import (
 )
 from raytx.orchestrator.core.records import Act, encode
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
 from raytx.orchestrator.testing.simulation.process import Ports, SimulatedProcess
 from raytx.orchestrator.testing.simulation.workload import Answer, Signal, Snapshot, Submit
@@ -187,8 +187,12 @@ class SimulatedClient(SimulatedProcess):
         request = make(handle.number)
         try:
             message = _as_message(handle)
-        except IndefiniteError:
-            self.loop.call_later(ASK_AGAIN_S, self._ask, make)
+        except IndefiniteError as error:
+            if error.code == ErrorCode.UNKNOWN:
+                # It was purged between two polls; the same key would begin another transaction
+                self.waiting -= 1
+            else:
+                self.loop.call_later(ASK_AGAIN_S, self._ask, make)
             return
         self.waiting -= 1
         if self.cluster.calm is not None:
