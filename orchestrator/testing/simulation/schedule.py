@@ -276,8 +276,9 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) ->
         return
     for zombie in list(cluster.zombies.values()):
         cluster.crash(zombie)
-    if options.lose or options.double or options.late or options.cuts:
-        # A client that has missed outcomes rightly sends its next requests twice
+    if options.lose or options.double or options.late or options.cuts or options.zombies:
+        # A client that has missed outcomes, or has alternated between the sessions of two
+        # shards, rightly sends its next requests twice
         cluster.crash(cluster.client)
     # Late messages arrive and pauses end meanwhile, and a short retention period passes
     idle_ms = options.late_ms + IDLE_MS + (2 * LATER_MS if options.acts else 0)
