@@ -7,6 +7,7 @@ from typing import Final
 from seeded import (
     bugs_of_actors,
     bugs_of_coordinator,
+    bugs_of_locks_and_flows,
     bugs_of_log,
     bugs_of_operator,
     bugs_of_participant,
@@ -34,4 +35,7 @@ BUGS: Final[tuple[Bug, ...]] = (
     *bugs_of_log.REAL_LOG,
     *bugs_of_operator.REAL_LOG_OPERATOR,
     *bugs_of_actors.ACTORS,
+    *bugs_of_locks_and_flows.LOCKS,
+    *bugs_of_locks_and_flows.SNAPSHOTS,
+    *bugs_of_locks_and_flows.FLOWS,
 )

@@ -95,9 +95,15 @@ def _refresh(bugs: list[Bug], seeds: range) -> int:
     known, escaped = known_schedules(), 0
     for bug in bugs:
         one = hunt_again(bug, known.get(bug.name))
-        one = one if one.by else hunt(bug, seeds)
+        untried = iter(seeds)
+        if not one.by:
+            one = hunt(bug, untried)
+        # A schedule that also fails without the bug shows a real one, and proves nothing here
+        while one.by and (real := simulator(bug.workload).run(one.seed, one.options).violation):
+            print(f"{bug.workload}: the unchanged product, seed {one.seed} {one.options}: {real}")
+            one = hunt(bug, untried)
         escaped += not one.by
-        if one.tried > 1 or bug.name not in known:
+        if (one.seed, one.options) != known.get(bug.name):
             _print(one)
             _save(one)
     return 1 if escaped else 0

@@ -26,6 +26,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 DAY_MS = 24 * 3_600_000
 SEATS = 2
+PARTS = {"gather": 0.35, "mark": 0.6, "beside": 0.35, "seat": 0.35, "carrier": 0.35}
 
 
 class Nothing(BaseModel):
@@ -44,6 +45,10 @@ class Count(BaseModel):
     count: int
 
 
+class Mark(Guest, Count):
+    pass
+
+
 class Lists(list_append.Lists):
     """The lists, and a few seats whose limit only a lock on the set of keys can protect."""
 
@@ -54,6 +59,13 @@ class Lists(list_append.Lists):
         elif request.number % 2:
             del state[taken[0]]
         return Count(count=len(taken))
+
+    def transact_count(self, state: State, request: Guest) -> Count:
+        return Count(count=len(state.get(list_append.key_at(0)[1], [])))
+
+    def transact_mark(self, state: State, request: Mark) -> Nothing:
+        state[f"mark/{request.number}/{request.count}"] = []
+        return Nothing()
 
     def query_all(self, state: State, request: Nothing) -> Everything:
         return Everything(lists=dict(state.scan()))
@@ -139,7 +151,7 @@ class Trade(list_append.Operations):
     parcels: int
     waits: list[Wait]
     # Which of a flow's optional parts run
-    parts: list[Literal["gather", "beside", "seat", "carrier"]]
+    parts: list[Literal["gather", "mark", "beside", "seat", "carrier"]]
     mood: Literal["yes", "no", "never"]
 
 
@@ -174,6 +186,7 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
             used += ["beside", "first", "second"]
     for number, wait in enumerate(data.waits):
         await use(f"{await _wait(tx, wait)} {number}")
+    await _mark(tx, data)
     await _lists_flow.run(tx, data)
     if "seat" in data.parts:
         seated = await _take_seats(tx, data, use)
@@ -187,6 +200,15 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
             await use("own van")
     tx.after_commit(depot.perform_receipt, Receipt(transaction=tx.transaction, used=used))
     return used
+
+
+async def _mark(tx: Tx, data: Trade) -> None:
+    if "mark" in data.parts:
+        # This read is often upgraded to a write, and after a restart the next step is another one
+        count = (await tx.step(left.transact_count, Guest(number=data.number))).count
+        await tx.step(
+            right.transact_mark, Mark(number=data.number, count=count), name=f"mark{count}"
+        )
 
 
 async def _take_seats(tx: Tx, data: Trade, use: Any) -> Count:
@@ -243,7 +265,7 @@ def example(number: int) -> dict[str, Any]:
         "number": number,
         "parcels": draw.choice((0, 0, 0, 2)),
         "waits": waits,
-        "parts": [one for one in ("gather", "beside", "seat", "carrier") if draw.random() < 0.35],
+        "parts": [one for one, share in PARTS.items() if draw.random() < share],
         "mood": draw.choice(("yes", "no", "no", "never")),
     }
 
