@@ -66,8 +66,8 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             (
                 Edit(
                     f"{_RECOVERY}.answer",
-                    "self.join(txn or self._restore_now(stored), fitting)",
-                    "self.join(self._restore_now(stored), fitting)",
+                    "self.join(txn or self.restore_now(stored), fitting)",
+                    "self.join(self.restore_now(stored), fitting)",
                 ),
             ),
         ),

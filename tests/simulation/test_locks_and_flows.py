@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from datetime import datetime
+from itertools import count
+from types import SimpleNamespace
 from typing import Literal
 
 import pytest
 from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import Event
+from raytx.actors.runtime import query_server
 from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.core.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.orchestrator.errors import ErrorCode
@@ -64,6 +68,14 @@ def test_random_schedules(path: str, saga: str) -> None:
 
 def test_random_schedules_over_the_real_stores() -> None:
     run_clean(Simulator(Workload(app, "trade"), on_disk=True), range(3))
+
+
+def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> None:
+    simulator, options = Simulator(Workload(app, "swap")), Options(transactions=2, snapshots=8)
+    digest, ticks = simulator.run(0, options).digest, count()
+    slow_clock = SimpleNamespace(**vars(time) | {"perf_counter": lambda: next(ticks) / 100})
+    monkeypatch.setattr(query_server, "time", slow_clock)
+    assert simulator.run(0, options).digest == digest
 
 
 @pytest.mark.parametrize("silenced", ["anomalies", "differences_from_serial_run"])

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import marshal
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
+from types import ModuleType
 from typing import TYPE_CHECKING
 
-from raytx.actors.runtime import actor, locks, store, views
+from raytx.actors.runtime import actor, locks, query_server, store, views
 from raytx.orchestrator.core import recovery, sleepers
 from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.core.records import (
@@ -53,6 +55,8 @@ HOPS = 12
 IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
 # About as long as a transaction takes, so that their messages meet in every order
 CALM_SPREAD_MS = 25
+# Real time must not decide how many queries one job answers
+_USUAL_LIMITS = ((query_server, "TURN_S", inf),)
 # With these, a few transactions reach the code that otherwise only thousands do
 _SMALL_LIMITS = (
     (batching, "BATCH_MAX", 2),
@@ -68,6 +72,7 @@ _SMALL_LIMITS = (
     (store, "PREPARED_ROWS_MAX", 1),
     (store, "NEW_IDS_MAX", 2),
     (views, "UNDO_MS", 20),
+    (query_server, "TURN_S", 0),
 )
 
 
@@ -115,7 +120,7 @@ def run_schedule(
     cluster = SimulatedCluster(initial, options, rng)
     violation = None
     try:
-        with _small_limits() if options.small_limits else nullcontext():
+        with _limits(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS):
             _run(cluster, workload, seed)
     except ViolationError as error:
         violation = (error.guarantee, error.text)
@@ -137,14 +142,14 @@ def run_schedule(
 
 
 @contextmanager
-def _small_limits() -> Iterator[None]:
-    before = [getattr(module, name) for module, name, _ in _SMALL_LIMITS]
-    for module, name, value in _SMALL_LIMITS:
+def _limits(limits: Sequence[tuple[ModuleType, str, float]]) -> Iterator[None]:
+    before = [getattr(module, name) for module, name, _ in limits]
+    for module, name, value in limits:
         setattr(module, name, value)
     try:
         yield
     finally:
-        for (module, name, _), value in zip(_SMALL_LIMITS, before, strict=True):
+        for (module, name, _), value in zip(limits, before, strict=True):
             setattr(module, name, value)
 
 
