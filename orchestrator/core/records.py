@@ -375,6 +375,9 @@ class LoadRequest(Wire, frozen=True):
 
     keys: list[str]
     transactions: list[str]
+    # For an undecided sleeper, the answer has only its id. After a start, services ask about the
+    # holds of all sleepers, and reading their records would slow down new transactions
+    sleepers_by_id: bool = False
 
 
 class TakeRequest(Wire, frozen=True):

@@ -39,6 +39,7 @@ K = TypeVar("K")
 T = TypeVar("T")
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _STORED = msgspec.msgpack.Decoder(list[StoredTransaction])
+_STORED_OR_ID = msgspec.msgpack.Decoder(list[StoredTransaction | str])
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
 _DUE = msgspec.msgpack.Decoder(list[DueSleeper])
@@ -91,6 +92,11 @@ class RemoteLog:
     async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
         """Return the transactions with these keys or ids, as far as the log has them."""
         return _STORED.decode(await self._load.call(encode(LoadRequest(keys, transactions))))
+
+    async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
+        """Like `load`, but return only the id of an undecided sleeper."""
+        request = LoadRequest([], transactions, sleepers_by_id=True)
+        return _STORED_OR_ID.decode(await self._load.call(encode(request)))
 
     async def due(self, request: DueRequest) -> list[DueSleeper]:
         """Return the sleepers to wake."""

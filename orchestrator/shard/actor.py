@@ -460,23 +460,30 @@ class Shard(Actor):
         self, inquiries: Sequence[Inquiry], commands: list[Command]
     ) -> list[str]:
         """Add the answers that the log's records give; returns the flows that sleep."""
+        ids = list(dict.fromkeys(inquiry.transaction for inquiry in inquiries))
+        # The lock row of a sleeper is an orphan, and its release is made from the records
+        has_locks = any(inquiry.execution for inquiry in inquiries)
         try:
-            found = await self._log.load([], list(dict.fromkeys(i.transaction for i in inquiries)))
+            answer = await (
+                self._log.load([], ids) if has_locks else self._log.load_unless_asleep(ids)
+            )
         except IndefiniteError:
             return []
+        asleep = dict.fromkeys(one for one in answer if isinstance(one, str))
+        found = [one for one in answer if not isinstance(one, str)]
         # A shard that has been replaced reads decisions that none of its appends has reported
         self._stamp = max(self._stamp, 0, *(stored.stamp for stored in found))
         # The core's watermark rises only with appends, and an idle shard makes none
         retained_ms = self._process.wall_ms() - self._settings.retention_ms
         watermark_ms = max(self._core.watermark_ms, retained_ms)
         by_id = {stored.begun.transaction: stored for stored in found}
-        for inquiry in inquiries:
+        for inquiry in (one for one in inquiries if one.transaction not in asleep):
             stored = by_id.get(inquiry.transaction)
             if (command := self._core.answer_loaded(inquiry, stored, watermark_ms)) is not None:
                 commands.append(command)
             elif stored is None:
                 self._report_unknown(inquiry)
-        return [identity for identity, stored in by_id.items() if is_asleep(stored)]
+        return [*asleep, *(identity for identity, stored in by_id.items() if is_asleep(stored))]
 
     def _report_unknown(self, inquiry: Inquiry) -> None:
         if self._unknown.still_unknown(inquiry, self._now_ms()):

@@ -15,6 +15,7 @@ import msgspec
 from raytx.orchestrator.core.messages import FlowWait, Wire
 from raytx.orchestrator.core.records import (
     RECORD_SCHEMA,
+    WAKE_CANCELLED,
     Act,
     Begun,
     Decided,
@@ -173,6 +174,12 @@ def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
     """The number of sleepers by saga and version."""
     rows = sql.rows("SELECT saga, version, COUNT(*) FROM sleepers GROUP BY saga, version")
     return {(saga, version): count for saga, version, count in sorted(rows)}
+
+
+def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
+    """Those of the ids whose flows are asleep and not cancelled."""
+    query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"  # noqa: S608 - constant
+    return [txn for (txn,) in sql.rows_in(query, transactions)]
 
 
 def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:

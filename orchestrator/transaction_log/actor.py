@@ -25,6 +25,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import undecided_sleepers
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -74,11 +75,13 @@ class LogProcess(Process):
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
         return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
 
-    def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction]:
+    def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str]:
         """Read from a snapshot, which also shows the writes of a successor."""
-        with closing(LogReader(place_at(spec.data_dir).read_log())) as reader:
-            found = reader.load(request.keys, request.transactions)
-        return [msgspec.structs.replace(one, stamp=reader.last_record) for one in found]
+        snapshot, ids = place_at(spec.data_dir).read_log(), request.transactions
+        with closing(LogReader(snapshot)) as reader:
+            asleep = undecided_sleepers(snapshot, ids) if request.sleepers_by_id else []
+            found = reader.load(request.keys, list({*ids}.difference(asleep)))
+        return [*(msgspec.structs.replace(one, stamp=reader.last_record) for one in found), *asleep]
 
 
 class TransactionLog(Actor):
@@ -230,7 +233,7 @@ class TransactionLog(Actor):
         return self._waiting_for().encode()
 
     async def load(self, payload: bytes) -> bytes:
-        """Answer a `LoadRequest` with a list of `StoredTransaction`."""
+        """Answer a `LoadRequest` with a list of `StoredTransaction`s and ids."""
         request = _LOAD.decode(payload)
         await self._serving()
         return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)

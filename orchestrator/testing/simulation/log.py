@@ -10,6 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from raytx.orchestrator.core.ids import partition_of
+from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendStatus,
@@ -60,14 +61,15 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         self.wrote()
         return self._store
 
-    def load(self, _spec: LogSpec, request: LoadRequest) -> list[StoredTransaction]:
+    def load(self, _spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str]:
         superseded = self.cluster.log_epoch != self._store.tables.epoch
         log = self.cluster.stores.read_log() if superseded else self.contents
         found = [*map(log.by_key, request.keys), *map(log.transactions.get, request.transactions)]
         stamp = log.meta["last_record"]
         stored = [msgspec.structs.replace(one, stamp=stamp) for one in found if one is not None]
         self._note_decisions(stored)
-        return stored
+        by_id = request.sleepers_by_id
+        return [one.begun.transaction if by_id and is_asleep(one) else one for one in stored]
 
     def owner(self, partition: int) -> Owner:
         """Return the owner of a partition; shard -1 where it has none."""

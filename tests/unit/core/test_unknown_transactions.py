@@ -22,7 +22,7 @@ from raytx.orchestrator.shard.actor import Shard
 class EmptyLog:
     """Has no transactions."""
 
-    async def load(self, _keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
+    async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction]:
         self.asked = transactions
         return []
 

@@ -11,13 +11,18 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.core.ids import make_id
+from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendRequest,
     AppendStatus,
     Begun,
+    Decided,
+    Decision,
     EpochRecord,
     LoadRequest,
+    Record,
+    Staged,
     StoredTransaction,
     TakeReply,
     TakeRequest,
@@ -92,6 +97,22 @@ async def test_what_is_stored_is_read(log: TransactionLog) -> None:
         encode(LoadRequest([], [TXN]))
     )
     assert msgspec.msgpack.decode(await log.load(encode(LoadRequest(["other"], ["f" * 32])))) == []
+
+
+async def test_an_undecided_sleeper_can_be_loaded_as_its_id(log: TransactionLog) -> None:
+    async def load_after(sequence: int, record: Record) -> StoredTransaction | str:
+        await log.append(encode(AppendRequest(1, 0, "first", sequence, [EpochRecord(1, record)])))
+        answer = await log.load(encode(LoadRequest([], [TXN], sleepers_by_id=True)))
+        (found,) = msgspec.msgpack.decode(answer, type=list[StoredTransaction | str])
+        return found
+
+    await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run")))
+    flow = msgspec.structs.replace(BEGUN, is_flow=True)
+    assert (await load_after(1, flow)).begun == flow
+    wait = FlowWait("review", "", NOW, NOW + 1_000)
+    assert await load_after(2, Staged(TXN, 0, NOW, [], [], wait)) == TXN
+    cancel = Decided(TXN, Decision.ABORT, NOW)
+    assert (await load_after(3, cancel)).decided == cancel
 
 
 async def test_appends_wait_for_one_step_of_a_purge_only(
