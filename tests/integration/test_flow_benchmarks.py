@@ -1,0 +1,29 @@
+"""The benchmarks of locks and flows run to their end and are valid; no time is asserted."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import comparisons
+from benchmarks.paired_runs import execute
+from benchmarks.run_plan import Plan, Scenario, System
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("system", [System.RAYTX, System.POSTGRES])
+@pytest.mark.usefixtures("postgres_installed")
+def test_smallbank_conserves_money_under_contention(system: System) -> None:
+    measured = execute(
+        Plan(system=system, scenario=Scenario.SMALLBANK, orders=100, customers=5, concurrency=4)
+    )
+    assert (measured.ok, measured.orders) == (True, 100), measured.notes
+    assert measured.committed + measured.figures["business_aborts"] == 100
+
+
+def test_sleepers_are_placed_and_commit_after_a_restart(tmp_path) -> None:
+    comparison = comparisons.sleepers(Plan(orders=5), 20, "", str(tmp_path / "data"))
+    placed = execute(comparison.first["place 20 sleepers"])
+    assert placed.ok, placed.notes
+    approved = execute(comparison.last["approve 20 sleepers"])
+    assert (approved.ok, approved.committed) == (True, 20), approved.notes
