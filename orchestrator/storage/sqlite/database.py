@@ -482,7 +482,11 @@ def _check_pages(connection: sqlite3.Connection, path: Path, files: Files) -> No
         connection.execute("SELECT name, value FROM meta").fetchall()
         if files.size(path) > QUICK_CHECK_BYTES_MAX:
             return
+        # The check reads every page, and would leave the cache full of old ones
+        (cache_size,) = connection.execute("PRAGMA cache_size").fetchone()
+        connection.execute("PRAGMA cache_size = -1024")
         (answer,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+        connection.execute(f"PRAGMA cache_size = {cache_size:d}")
     except sqlite3.Error as error:
         if _may_pass(error):
             raise
