@@ -364,7 +364,7 @@ def _model_schemas(
     by_model, definitions = models_json_schema(
         described, ref_template=f"{_SCHEMAS}{{model}}", schema_generator=_PortableSchema
     )
-    return found | by_model, definitions.get("$defs", {})
+    return {key: by_model.get(key, {}) for key in found}, definitions.get("$defs", {})
 
 
 class _PortableSchema(GenerateJsonSchema):
