@@ -82,7 +82,7 @@ class Deployment:
         self.record = record
         self.namespace, self.address, self.run = record.namespace, record.address, record.run
         self.dashboard, self.warnings = record.dashboard, record.warnings
-        self.settings = Settings.model_validate(record.settings)
+        self.settings = Settings.model_validate(record.all_settings)
         self._watch = RecordWatch(self.place, record, _ANSWER_S)
 
     def connected(self, record: DeploymentRecord | None) -> None:

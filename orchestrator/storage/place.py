@@ -150,6 +150,18 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     nodes: int = 0
     # Of the last run that served, under which transactions may have begun
     definitions: Definitions | None = None
+    # Apart from `settings`, where clients of earlier releases refuse a name that they do not know
+    later_settings: dict[str, Any] = {}
+
+    @property
+    def all_settings(self) -> dict[str, Any]:
+        return self.settings | self.later_settings
+
+
+def split_settings(settings: Settings) -> dict[str, Any]:
+    """The fields `settings` and `later_settings` of a record."""
+    earlier = settings.model_dump(mode="json")
+    return {"settings": earlier, "later_settings": {"apply_wait_ms": earlier.pop("apply_wait_ms")}}
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:
@@ -343,7 +355,7 @@ class Place(ABC):
         """The last deployment's settings, without simulated failures, as defaults for the next."""
         record = self.record()
         known = Settings.model_fields.keys() - {"faults"}
-        found = record.settings if record else {}
+        found = record.all_settings if record else {}
         return {name: value for name, value in found.items() if name in known}
 
     def running(self) -> DeploymentRecord | None:

@@ -65,6 +65,7 @@ from raytx.orchestrator.storage.place import (
     DeploymentRecord,
     DirectoryLock,
     Place,
+    split_settings,
     starting_again,
     stopped,
 )
@@ -112,7 +113,11 @@ class HostedDeployment:
     def __init__(
         self, place: Place, record: DeploymentRecord, app: App, lock: DirectoryLock
     ) -> None:
-        self.record, self.app, self.settings = record, app, Settings.model_validate(record.settings)
+        self.record, self.app, self.settings = (
+            record,
+            app,
+            Settings.model_validate(record.all_settings),
+        )
         self._place = place
         self._lock: DirectoryLock | None = lock
         self._gateway: Gateway | None = None
@@ -375,7 +380,7 @@ def new_record(
         run=run,
         app=app_path,
         app_path=import_path(),
-        settings=settings.model_dump(mode="json"),
+        **split_settings(settings),
         owner=this_process(),
         host=os.uname().nodename,
         keeper=supervision.stays,
@@ -413,7 +418,7 @@ class Launcher:
     ) -> None:
         self.place, self.record, self._app, self._head = place, record, app, head
         self.definitions = definitions
-        self.settings = Settings.model_validate(record.settings)
+        self.settings = Settings.model_validate(record.all_settings)
         self._handles: dict[str, Any] = {}
 
     def check_nodes(self, progress: Callable[[str], None]) -> None:
