@@ -707,7 +707,8 @@ class TwoPhaseCommit:
     def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
         """A step is rolled back: go on with the steps that were prepared before it."""
         names: Iterable[str] = txn.steps if txn.may_be_parked or self._serializable else step.after
-        if isinstance(step, StagedStep) and txn.flow is not None:
+        # `stage_to_roll_back` skips parked steps, which are still unsent after a restart
+        if isinstance(step, StagedStep) and txn.flow is not None and not txn.may_be_parked:
             stage = txn.stage_to_roll_back()
             steps = txn.flow.records.stages[stage].steps if UNLOGGED < stage < step.stage else ()
             names = [one.name for one in steps]

@@ -300,3 +300,23 @@ def test_a_step_after_the_abort_of_a_flow_without_stages_waits_for_its_version(
     assert bench.marks() == [("sorry", "E_UNKNOWN_SAGA")]
     bench.restart(flow)
     assert (bench.sent[-1].step, bench.stored().state) == ("sorry", State.ABORTED)
+
+
+@pytest.mark.parametrize("is_resolved", [False, True])
+def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: bool) -> None:
+    async def aborts(tx, _) -> None:
+        await take(tx, name="first")
+        await take(tx, name="second")
+        bench.silent = {"first"}
+        raise Abort("NO")
+
+    bench = FlowBench(flow_of(aborts, rollback_order=RollbackOrder.REVERSED))
+    bench.submit()
+    bench.tick(120_000)
+    assert bench.marks() == [("first", "E_SERVICE_UNAVAILABLE")]
+    if is_resolved:
+        bench.act(ActKind.RESOLVE, "first")
+    bench.sent, bench.silent = [], set()
+    bench.restart()
+    assert bench.steps(ROLLBACK) == ["second", "first"]
+    assert (bench.stored().state, bench.stored().resolved) == (State.ABORTED, [])
