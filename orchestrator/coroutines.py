@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 from raytx.orchestrator.import_path import source_file_of
@@ -51,11 +52,15 @@ class NoEventLoop:
     def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function while this object is the running loop."""
         running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
+        hooks = sys.get_asyncgen_hooks()
+        # The real loop's hooks would close the app's async generators in tasks of that loop
+        sys.set_asyncgen_hooks(None, None)
         asyncio._set_running_loop(self)  # type: ignore[arg-type]  # noqa: SLF001
         try:
             return context.run(function, *arguments)
         finally:
             asyncio._set_running_loop(running)  # noqa: SLF001
+            sys.set_asyncgen_hooks(*hooks)
 
     def create_task(self, coroutine: Any, **_: Any) -> NoReturn:
         # Otherwise Python would warn that it was never awaited
