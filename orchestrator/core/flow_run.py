@@ -144,7 +144,6 @@ class FlowRun:
         function, self._function = self._function, None
         if function is None:
             return
-        self._asked.closed = True
         # Python would warn about those that were never awaited
         for coroutine in (function, *(one.coroutine for one in self._asked.awaitables)):
             if getattr(coroutine, "cr_frame", None) is None:
@@ -170,6 +169,7 @@ class FlowRun:
         """Run the function up to its next await; None if the log has the answer to that."""
         function, asked = self._function, self._asked
         assert function is not None
+        asked.is_running = True
         try:
             ask = self._loop.run(self._context, function.send, None)
             if not isinstance(ask, Ask):
@@ -180,6 +180,8 @@ class FlowRun:
             return self._failure(asked.fatal) if asked.fatal else self._commit(stop.value)
         except BaseException as error:  # noqa: BLE001 - not even CancelledError may end the shard
             return self._failure(asked.fatal or error)
+        finally:
+            asked.is_running = False
         if asked.fatal:
             return self._failure(asked.fatal)
         if ask.wait is not None:

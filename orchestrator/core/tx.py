@@ -235,8 +235,18 @@ class Asked:
         self.gathers: list[list[FlowStep]] = []
         # A `FlowError`, or the exception of a `gather` with a locking step. It ends the flow
         self.fatal: Exception | None = None
-        self.closed = False
+        # Whether the function is running now, and is not being closed
+        self.is_running = False
         self._counts: Counter[str] = Counter()
+
+    def checked(self) -> Asked:
+        """Return itself if its function is the caller; otherwise fail only the caller."""
+        if not self.is_running:
+            raise FlowError(
+                "this tx has ended or belongs to another flow: pass it as an argument, and do not "
+                "use it in `finally` or keep it in shared state"
+            )
+        return self
 
     def refuse(self, message: str) -> NoReturn:
         error = FlowError(message)
@@ -259,9 +269,6 @@ class Asked:
     def track(
         self, coroutine: Coroutine[Any, Any, T], site: CallSite, step: FlowStep | None = None
     ) -> Coroutine[Any, Any, T]:
-        if self.closed:
-            coroutine.close()
-            raise FlowError("this tx has ended: do not use it in `finally` or keep it for later")
         self.awaitables.append(_Awaitable(coroutine, site, step))
         return coroutine
 
@@ -285,12 +292,16 @@ class Tx:
 
     def __init__(self, transaction: str, asked: Asked) -> None:
         self.transaction = transaction
-        self._asked = asked
+        self._execution = asked
+
+    @property
+    def _asked(self) -> Asked:
+        return self._execution.checked()
 
     @property
     def now(self) -> datetime:
         """When the transaction began or, after a wait, when it woke up; in UTC."""
-        return _EPOCH + self._asked.now_ms * _MS
+        return _EPOCH + self._execution.now_ms * _MS
 
     @overload
     def step(
@@ -574,7 +585,8 @@ class Tx:
         """Resume each branch once. Returns the steps that they await, or raises the first error."""
         steps: list[FlowStep] = []
         failure: Exception | None = None
-        self._asked.gathers.append(begun)
+        gathers = self._asked.gathers
+        gathers.append(begun)
         try:
             for index, branch in list(running.items()):
                 try:
@@ -592,7 +604,7 @@ class Tx:
                     ):
                         failure = error
         finally:
-            self._asked.gathers.pop()
+            gathers.pop()
         if failure is not None:
             raise failure
         return steps

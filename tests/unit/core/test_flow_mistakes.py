@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from types import SimpleNamespace
 
 import pytest
 
-from raytx.orchestrator.core.messages import Kind
-from unit.core.flow_bench import FlowBench, approval, take
+from raytx.orchestrator.core.messages import Kind, Status
+from unit.core.flow_bench import FlowBench, approval, stock, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
 FAILED = ("ABORTED", "E_FLOW_FAILED")
@@ -37,3 +38,26 @@ async def test_an_async_generator_is_not_closed_in_the_shards_event_loop(has_fin
         gc.collect(0)
         await asyncio.sleep(0)
     assert errors == []
+
+
+@pytest.mark.parametrize("is_performed", [False, True])
+def test_a_flow_cannot_use_the_tx_of_another(is_performed: bool) -> None:
+    shared = SimpleNamespace()
+
+    async def sharing(tx, order) -> None:
+        shared.tx = tx
+        await take(tx, name=f"hold{order.n}")
+        if is_performed:
+            shared.tx.after_commit(stock.perform_mail, order)
+        else:
+            await take(shared.tx, name="ship")
+
+    bench = FlowBench(sharing)
+    bench.silent = {"hold1", "hold2"}
+    first, second = bench.submit("a", 1), bench.submit("b", 2)
+    bench.silent = set()
+    for prepare in bench.sent[:2]:
+        bench.reply(prepare, Status.YES, result=prepare.request)
+    assert (bench.said(first), bench.said(second)) == (FAILED, ("COMMITTED", ""))
+    assert "another flow" in bench.answers[first].message
+    assert bench.steps(PERFORM) == ["mail"] * is_performed
