@@ -110,8 +110,11 @@ class WaitTimeout(Abort):
         self.event, self.item = event, item
 
 
-class FlowError(Exception):
-    """The function broke a rule of flows. Catching it does not help: the flow has failed."""
+class FlowError(BaseException):
+    """The function broke a rule of flows. Catching it does not help: the flow has failed.
+
+    It is no `Exception`, so that a retry loop does not catch it again and again without yielding.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +237,7 @@ class Asked:
         # For each `gather` whose branch is running, the steps that it has begun
         self.gathers: list[list[FlowStep]] = []
         # A `FlowError`, or the exception of a `gather` with a locking step. It ends the flow
-        self.fatal: Exception | None = None
+        self.fatal: BaseException | None = None
         # Whether the function is running now, and is not being closed
         self.is_running = False
         self._counts: Counter[str] = Counter()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -61,3 +62,17 @@ def test_a_flow_cannot_use_the_tx_of_another(is_performed: bool) -> None:
     assert (bench.said(first), bench.said(second)) == (FAILED, ("COMMITTED", ""))
     assert "another flow" in bench.answers[first].message
     assert bench.steps(PERFORM) == ["mail"] * is_performed
+
+
+def test_a_retry_loop_cannot_swallow_a_mistake() -> None:
+    rounds = []
+
+    async def stubborn(tx, _) -> None:
+        # With `while True`, this would hang the shard
+        for number in range(3):
+            rounds.append(number)
+            with suppress(Exception):
+                await take(tx, timeout=5)
+
+    bench = FlowBench(stubborn)
+    assert (bench.said(bench.submit()), rounds) == (FAILED, [0])
