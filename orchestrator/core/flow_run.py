@@ -23,7 +23,16 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.retry import FINISH_RETRY
 from raytx.orchestrator.core.saga import RollbackOrder
-from raytx.orchestrator.core.tx import Abort, Ask, Asked, FlowError, FlowStep, Tx, WaitFor
+from raytx.orchestrator.core.tx import (
+    Abort,
+    Ask,
+    Asked,
+    FlowError,
+    FlowStep,
+    StepFailed,
+    Tx,
+    WaitFor,
+)
 from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, NoEventLoop
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_STAGES_MAX, clipped
@@ -311,10 +320,20 @@ class FlowRun:
         if not isinstance(error, Abort):
             message = clipped(f"the flow raised {describe_failure(error)}")
             return Fail(ErrorCode.FLOW_FAILED, message, "", "", True, traceback_end(error))
+        try:
+            # A subclass, or the function, may have set the attributes to anything
+            checked = Abort(str(error.code), str(error.message))
+        except Exception as problem:  # noqa: BLE001
+            message = (
+                f"the flow raised {describe_failure(error)}, which is not a valid Abort: "
+                f"call super().__init__(code, message) ({describe_failure(problem)})"
+            )
+            return Fail(ErrorCode.FLOW_FAILED, clipped(message), is_fault=True)
         if self._position < len(self.stages):
-            return self._mismatch(f"aborted with {error.code}", None)
-        service, step = getattr(error, "service", ""), getattr(error, "step", "")
-        return Fail(str(error.code), error.message, service, step)
+            return self._mismatch(f"aborted with {checked.code}", None)
+        if isinstance(error, StepFailed):
+            return Fail(checked.code, checked.message, error.service, error.step)
+        return Fail(checked.code, checked.message)
 
     def _steps_mismatch(
         self, steps: list[FlowStep], logged: list[LoggedStep], stored: list[LoggedStep]

@@ -261,7 +261,7 @@ class Asked:
             self.refuse(f"name must be 1 to 64 lower-case letters, digits and _; got {name!r}")
         if len(self.steps) + len(self.performs) >= FLOW_STEPS_MAX:
             self.refuse(f"a flow has at most {FLOW_STEPS_MAX} steps: put more items into a request")
-        name = name or operation
+        name = operation if name is None else str.__str__(name)
         self._counts[name] = count = self._counts[name] + 1
         return name if count == 1 else f"{name}.{count}"
 
@@ -462,7 +462,7 @@ class Tx:
         if problem := check_item(item):
             asked.refuse(problem)
         timeout_ms = FLOW_WAIT_MS_MAX if timeout is None else self._duration_ms(timeout)
-        wait = WaitFor(site, event.name, item, timeout_ms)
+        wait = WaitFor(site, event.name, str.__str__(item), timeout_ms)
         return asked.track(self._run_wait(wait, event), site)
 
     def sleep_until(self, when: datetime) -> Pending[None]:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raytx import Abort
 from raytx.orchestrator.core.messages import Kind, Status
 from unit.core.flow_bench import FlowBench, approval, stock, take
 
@@ -76,3 +77,37 @@ def test_a_retry_loop_cannot_swallow_a_mistake() -> None:
 
     bench = FlowBench(stubborn)
     assert (bench.said(bench.submit()), rounds) == (FAILED, [0])
+
+
+class Forgetful(Abort):
+    def __init__(self) -> None:
+        """Does not call that of `Abort`."""
+
+
+class Detailed(Abort):
+    def __init__(self) -> None:
+        super().__init__("REJECTED")
+        self.step, self.message = ["review"], "x" * 5_000
+
+
+@pytest.mark.parametrize(("error", "code"), [(Forgetful, "E_FLOW_FAILED"), (Detailed, "REJECTED")])
+def test_a_subclass_of_abort_cannot_end_the_shard(error: type[Abort], code: str) -> None:
+    async def aborts(tx, _) -> None:
+        await take(tx)
+        raise error
+
+    bench = FlowBench(aborts)
+    assert bench.said(bench.submit()) == ("ABORTED", code)
+    assert len(bench.stored().decided.message) <= 1_000
+    assert bench.steps(ROLLBACK) == ["take"]
+
+
+def test_an_item_may_be_a_subclass_of_str() -> None:
+    class Seller(str):
+        __slots__ = ()
+
+    async def reviewed(tx, _) -> None:
+        await tx.wait(approval, item=Seller("acme"))
+
+    bench = FlowBench(reviewed)
+    assert bench.answers[bench.submit()].wait.item == "acme"
