@@ -313,6 +313,13 @@ class FlowRun:
             if step.answer and not step.answer.code and not step.abandoned
         ]
         performs = [_performed(step) for step in asked.performs if not step.abandoned]
+        # They are all in the decision's record, which every other append would wait for
+        if (size := sum(len(step.request) for step in performs)) > FLOW_BYTES_MAX:
+            message = (
+                f"the requests of tx.after_commit have {size} bytes together, at most "
+                f"{FLOW_BYTES_MAX}: send a reference to the data instead"
+            )
+            return Fail(ErrorCode.TOO_LARGE, message)
         end = self.end_of_abort()
         return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload))
 

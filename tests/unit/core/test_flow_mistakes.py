@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import Abort
+from raytx.orchestrator.core import flow_run
 from raytx.orchestrator.core.messages import Kind, Status
 from unit.core.flow_bench import FlowBench, approval, stock, take
 
@@ -111,3 +112,13 @@ def test_an_item_may_be_a_subclass_of_str() -> None:
 
     bench = FlowBench(reviewed)
     assert bench.answers[bench.submit()].wait.item == "acme"
+
+
+def test_requests_after_the_commit_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def mails(tx, _) -> None:
+        for _ in range(10):
+            tx.after_commit("stock.mail", {"n": 1, "attachment": bytes(200)})
+
+    monkeypatch.setattr(flow_run, "FLOW_BYTES_MAX", 1_000)
+    bench = FlowBench(mails)
+    assert bench.said(bench.submit()) == ("ABORTED", "E_TOO_LARGE")
