@@ -195,6 +195,11 @@ class FlowRun:
             return self._failure(asked.fatal)
         if ask.wait is not None:
             return self._wait(ask.wait, wall_ms)
+        if clash := next((one for one in ask.steps if one.name in self._flow.by_name), None):
+            return _fault(
+                f"{clash.name!r} is also the name of a step after the abort: pass another name=",
+                clash.site,
+            )
         locking = [step for step in ask.steps if step.locking]
         if not locking:
             return self._stage(ask.steps, wall_ms)

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raytx import Abort
+from raytx import Abort, Step
 from raytx.orchestrator.core import flow_run
 from raytx.orchestrator.core.messages import Kind, Status
-from unit.core.flow_bench import FlowBench, approval, stock, take
+from unit.core.flow_bench import FlowBench, approval, flow_of, stock, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
 FAILED = ("ABORTED", "E_FLOW_FAILED")
@@ -122,3 +122,17 @@ def test_requests_after_the_commit_count_towards_the_limit(monkeypatch: pytest.M
     monkeypatch.setattr(flow_run, "FLOW_BYTES_MAX", 1_000)
     bench = FlowBench(mails)
     assert bench.said(bench.submit()) == ("ABORTED", "E_TOO_LARGE")
+
+
+def test_a_step_cannot_take_the_name_of_a_step_after_the_abort() -> None:
+    async def aborts(tx, _) -> None:
+        await take(tx, name="sorry")
+        raise Abort("NO")
+
+    sorry = Step(
+        name="sorry", service="stock", operation="mail", after_abort=True, request=lambda _: {}
+    )
+    bench = FlowBench(flow_of(aborts, steps=[sorry]))
+    bench.submit()
+    assert bench.steps(PERFORM) == ["sorry"]
+    assert (bench.said(1), "name=" in bench.answers[1].message) == (FAILED, True)
