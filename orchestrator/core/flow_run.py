@@ -213,7 +213,10 @@ class FlowRun:
                 "steps before or after them",
                 steps[0].site,
             )
-        if any(stage.wait for stage in self.stages[self._position :]):
+        later = self.stages[self._position :]
+        # Under the name of a logged step, it would take the place of that step's rollback
+        taken = {step.name for stage in later for step in stage.steps}
+        if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
         self._locking += steps
         self._sent = steps

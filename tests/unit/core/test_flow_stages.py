@@ -320,3 +320,21 @@ def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: 
     bench.restart()
     assert bench.steps(ROLLBACK) == ["second", "first"]
     assert (bench.stored().state, bench.stored().resolved) == (State.ABORTED, [])
+
+
+def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_one() -> None:
+    async def depends(tx, _) -> None:
+        if (await add(tx, name="read")).n > 1:
+            await add(tx, name="reserve")
+        await take(tx, name="reserve")
+
+    bench = FlowBench(depends)
+    bench.silent = {"reserve"}
+    bench.submit()
+    bench.silent = {"read"}
+    bench.restart()
+    bench.silent = set()
+    bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))
+    assert bench.said(bench.lookup()) == ("ABORTED", "E_FINGERPRINT")
+    holds = [one.step for one in bench.sent if one.kind is ROLLBACK and not one.execution]
+    assert holds == ["reserve"]
