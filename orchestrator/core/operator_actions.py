@@ -25,7 +25,7 @@ from raytx.orchestrator.core.messages import (
 from raytx.orchestrator.core.records import Act, AppendResult, AppendStatus, Resolved
 from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage, fate_of
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import has_control_characters, is_encodable
+from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 
 WHO_CHARS_MAX = 256
-STEP_CHARS_MAX = 64
+# A name of 64 characters, and the number that a flow adds to a repeated one
+STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}")
 REASON_CHARS_MAX = 1_000
 _UNDECIDED = "it is not decided yet, so no step can be resolved: cancel it, or wait"
 

@@ -338,3 +338,16 @@ def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_one() -> Non
     assert bench.said(bench.lookup()) == ("ABORTED", "E_FINGERPRINT")
     holds = [one.step for one in bench.sent if one.kind is ROLLBACK and not one.execution]
     assert holds == ["reserve"]
+
+
+def test_a_step_with_the_longest_name_can_be_resolved() -> None:
+    name = "n" * 64
+
+    async def twice(tx, _) -> None:
+        await tx.gather(take(tx, name=name), take(tx, name=name))
+        bench.silent = {f"{name}.2"}
+
+    bench = FlowBench(twice)
+    bench.submit()
+    bench.tick(120_000)
+    assert bench.said(bench.act(ActKind.RESOLVE, f"{name}.2")) == ("ACTED", "")
