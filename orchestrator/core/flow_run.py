@@ -191,8 +191,9 @@ class FlowRun:
             return self._failure(asked.fatal or error)
         finally:
             asked.is_running = False
-        if asked.fatal:
-            return self._failure(asked.fatal)
+        return self._failure(asked.fatal) if asked.fatal else self._follow(ask, wall_ms)
+
+    def _follow(self, ask: Ask, wall_ms: int) -> Next | None:
         if ask.wait is not None:
             return self._wait(ask.wait, wall_ms)
         if clash := next((one for one in ask.steps if one.name in self._flow.by_name), None):
@@ -312,7 +313,7 @@ class FlowRun:
             payload = self._context.run(self._flow.encode_value, value)
             if self._size + len(payload) > FLOW_BYTES_MAX:
                 raise ValueError(f"it has {len(payload)} bytes")  # noqa: TRY301
-        except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
+        except BaseException as error:  # noqa: BLE001 - a user's validator may raise anything
             message = f"the flow's return value is unusable: {describe_failure(error)}"
             return Fail(ErrorCode.FLOW_FAILED, message + location_of(self._flow.run), is_fault=True)
         commits = [
