@@ -282,7 +282,12 @@ class Recovery:
     def _end_trial(self, txn: Transaction) -> None:
         # The mark of a parked flow has replaced that of its trial
         if self._is_open(txn) and txn.stage is not Stage.HELD:
-            self._unmark(txn)
+            if txn.flow is not None and txn.flow.is_marked:
+                # Without a mark, a recovery would apply the deadline of its last wake
+                code, why = ErrorCode.FLOW_FAILED, "it is running again after a fault"
+                self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, why, self._call.wall_ms))
+            else:
+                self._unmark(txn)
         self._trial, self._trial_ends_ms = None, 0
         self._start_trial()
 

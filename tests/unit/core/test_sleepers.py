@@ -302,3 +302,16 @@ def test_no_timer_outlives_a_flow_for_long() -> None:
     bench.signal()
     bench.tick(2_000)
     assert (bench.stored().state, bench.core.next_due_ms) == (State.COMMITTED, None)
+
+
+def test_a_parked_flow_does_not_get_its_old_deadline_back_after_a_trial() -> None:
+    bench = asleep(buggy, quarantine_after=1)
+    bench.signal(7)
+    bench.wait(5 * DAY_MS)
+    bench.silent = {"ship"}
+    bench.restart(reviewed)
+    assert bench.marks() == [("", "E_SUSPECT")]
+    bench.tick(3_000)
+    bench.silent = set()
+    bench.restart()
+    assert (bench.stored().decided.code, bench.marks()) == ("", [])
