@@ -379,7 +379,7 @@ class Tx:
     @overload
     def gather(self, *branches: Awaitable[T]) -> Pending[tuple[T, ...]]: ...
 
-    def gather(self, *branches: Any) -> Pending[tuple[Any, ...]]:  # type: ignore[misc]
+    def gather(self, *branches: Any) -> Pending[tuple[Any, ...]]:
         """Run steps, or coroutines that await steps, in parallel.
 
         If a branch raises, `gather` raises the same exception, and the steps of all branches are

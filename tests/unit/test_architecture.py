@@ -5,13 +5,14 @@ from __future__ import annotations
 import ast
 from dataclasses import dataclass, field
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("orchestrator", "actors", "loadgen", "benchmarks")
@@ -161,6 +162,26 @@ def wrong_imports(source: Source) -> list[str]:
     ]
 
 
+def import_cycle(modules: Iterable[Source]) -> list[str]:
+    """Files that import each other in a circle, also within functions or only for types."""
+    trees = {
+        ".".join(path.with_suffix("").parts).removesuffix(".__init__"): tree
+        for path, tree, _ in modules
+    }
+    graph = {
+        module: {
+            name if name in trees else name.rpartition(".")[0] for name in imported(tree)
+        }.intersection(trees)
+        - {module}
+        for module, tree in trees.items()
+    }
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return error.args[1]
+    return []
+
+
 def stray_sqlite(source: Source) -> list[str]:
     """Imports of sqlite3 outside of its engine."""
     path, tree, _ = source
@@ -271,6 +292,27 @@ def found() -> Findings:
 
 def test_imports_point_one_way(found: Findings) -> None:
     assert found.wrong_imports == []
+
+
+def test_no_files_import_each_other() -> None:
+    assert import_cycle(sources()) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from raytx.actors.a import A",
+        "def late():\n    import raytx.actors.a",
+        "if TYPE_CHECKING:\n    from raytx.actors import a",
+    ],
+)
+def test_an_import_cycle_is_caught(text: str) -> None:
+    first = [
+        sample("actors/a.py", "from raytx.actors.b import B"),
+        sample("actors/b.py", "from raytx.actors.c import C"),
+    ]
+    assert import_cycle([*first, sample("actors/c.py", "")]) == []
+    assert len(set(import_cycle([*first, sample("actors/c.py", text)]))) == 3
 
 
 def test_only_its_engine_imports_sqlite(found: Findings) -> None:
