@@ -1,18 +1,13 @@
 """Money accounts and audit checks, as the services of both example apps use them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from raytx.actors.models import RefusalCode
-from raytx.actors.service import Refused
-
-if TYPE_CHECKING:
-    from raytx.actors.service import State
-    from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.actors.service import Refused, State
+from raytx.orchestrator.runtime.participant import LedgerRow
 
 VIOLATIONS_MAX = 100
 # States of ledger rows

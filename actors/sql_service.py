@@ -4,17 +4,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import Snapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 # With more subtransactions in one transaction, PostgreSQL slows down the reads of all sessions
 SUBTRANSACTIONS_MAX: Final = 64

@@ -1,11 +1,9 @@
 """Tests of services: drive one in memory, without Ray, database or orchestrator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -29,9 +27,6 @@ from raytx.orchestrator.runtime.participant import (
     refuse_own_tables,
 )
 from raytx.orchestrator.storage.postgres.url import find_url
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.runtime.participant import ServiceAudit
 
 # The message of an operation that is run, by the state that it leads to
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}

@@ -1,7 +1,5 @@
 """The command line `python -m benchmarks NAME`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

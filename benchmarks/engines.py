@@ -4,8 +4,6 @@
 directory, or a new server with default settings on this machine.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Inspects a run from outside: measures its processes and files, and checks that it is valid."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 A flow has at most 256 stages, so each stage has four steps.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 

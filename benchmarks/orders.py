@@ -1,7 +1,5 @@
 """The orders of a run, which are the same for every system, and the drivers that place them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from benchmarks.run_plan import Measured, Plan

@@ -4,8 +4,6 @@ The speed of a shared machine drifts by a factor of two within an hour. So the s
 and the ratio is that of each round's neighbouring runs, from which the drift divides out.
 """
 
-from __future__ import annotations
-
 import importlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The plan and the result of one run, as plain data, since every run has a process of its own."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

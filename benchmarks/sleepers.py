@@ -10,8 +10,6 @@ those inquiries, which is the worst case. `orders_per_s_growth` of the placing r
 after its inquiries with one before the sleepers.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -10,8 +10,6 @@ services' handlers, with the encoding of requests and results, on a state in mem
 messages, ledgers, log or databases.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The stores of a data directory, opened by this process: without Ray, actors and messages."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

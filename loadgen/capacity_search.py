@@ -1,7 +1,5 @@
 """Find the highest arrival rate at which a deployment keeps its p99 latency within a bound."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf, sqrt

@@ -1,7 +1,5 @@
 """The `raytx` command: the orchestrator's commands for the shop, plus load, chaos and demo."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

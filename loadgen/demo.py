@@ -1,7 +1,5 @@
 """`raytx demo`: place a shop's orders, kill one orchestrator meanwhile, then audit."""
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

@@ -1,7 +1,5 @@
 """Place prepared transactions, from this process or from several driver processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

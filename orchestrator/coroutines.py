@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from collections.abc import Callable
+from contextvars import Context
+from types import CodeType
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from raytx.orchestrator.import_path import source_file_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextvars import Context
-    from types import CodeType
 
 T = TypeVar("T")
 

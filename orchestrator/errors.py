@@ -1,7 +1,5 @@
 """Every error that raytx raises; `docs/reference/errors.md` is generated from the catalogue."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any

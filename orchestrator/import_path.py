@@ -1,7 +1,5 @@
 """Where an app is imported from, and messages for import paths (`package.module:attribute`)."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Limits for data from outside: the inputs of callers and the answers of services."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 An error is described by the app's line that failed, without secrets or frames of libraries.
 """
 
-from __future__ import annotations
-
 import decimal
 import inspect
 import sysconfig

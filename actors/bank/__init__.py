@@ -3,8 +3,6 @@
 The smaller of the example apps: one service class, deployed as two banks.
 """
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from pydantic import Field, model_validator

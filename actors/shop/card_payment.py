@@ -8,11 +8,9 @@ State: `payment/<order id>` is HELD, then CAPTURED, and has the provider's id of
 the amount claimed back.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import SecretStr
 
@@ -38,12 +36,9 @@ from raytx.actors.shop.payment import (
     drop_claim,
     stored_payment,
 )
-from raytx.actors.shop.payment_intents import KEYS_KEPT_MS
+from raytx.actors.shop.payment_intents import KEYS_KEPT_MS, PaymentIntents
 from raytx.orchestrator.core.ids import began_ms_of
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
-
-if TYPE_CHECKING:
-    from raytx.actors.shop.payment_intents import PaymentIntents
 
 # The payment id of an order that costs nothing
 FREE = "free"

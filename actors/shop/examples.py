@@ -3,8 +3,6 @@
 Most of them commit. Some are refused, each at another step, so that every kind of rollback occurs.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 PRICES_MINOR = {"MUG": 450, "TEAPOT": 2_495, "LAMP": 1_999, "CLOCK": 12_900}

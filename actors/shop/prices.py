@@ -1,7 +1,5 @@
 """What each line of an order costs after discounts, vouchers and fees, to the minor unit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_HALF_UP, Decimal
 from typing import NamedTuple, Protocol

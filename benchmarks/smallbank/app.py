@@ -1,7 +1,5 @@
 """SmallBank as an app: savings and checking are two serializable services."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

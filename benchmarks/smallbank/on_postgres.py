@@ -8,8 +8,6 @@ are locked in one order, because a deadlock would cost `deadlock_timeout`. Commi
 default, so a transaction that writes nothing waits for no disk.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable, Sequence

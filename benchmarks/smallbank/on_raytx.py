@@ -1,7 +1,5 @@
 """SmallBank on raytx: one client with many transactions in flight, and a deployment on SQLite."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from benchmarks import inspection

@@ -1,7 +1,5 @@
 """SmallBank's transactions, and the checks of a run that both systems share."""
 
-from __future__ import annotations
-
 import random
 from itertools import accumulate
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Orders placed with raytx: a new deployment on a data directory, audited at the end."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Shared by the systems that raytx is compared with: ports for the drivers, and a simple shop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence

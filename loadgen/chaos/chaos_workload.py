@@ -3,8 +3,6 @@
 Everything follows from a transaction's number or key, so a restarted driver repeats it exactly.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import threading

@@ -1,7 +1,5 @@
 """The plan of a chaos run: which fault comes when, drawn from a seed so that it is repeatable."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The kinds of chaos runs: planned faults, failovers, killed nodes, zombies and partitions."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

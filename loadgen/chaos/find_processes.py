@@ -6,8 +6,6 @@ proves that the pid has not been reused. The fault injector must not be connecte
 ends every connected process when the head is lost.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

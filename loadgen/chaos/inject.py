@@ -1,7 +1,5 @@
 """Inject the steps of a plan into processes and disks, and wait until callers are served again."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

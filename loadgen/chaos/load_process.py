@@ -5,8 +5,6 @@ child's stdin, and messages JSON lines on its stdout. The child exits with its p
 it when the head is lost. After a restart it retries its last keys.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Ray clusters on one machine, and the namespaces that separate their nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Injected faults, and how long callers wait after one: until an outcome needs the successor."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ with them. Balances and orders that an open transaction touches are not compared
 may or may not be there. `NeverNegativeCheck` follows the balances over time.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

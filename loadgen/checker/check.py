@@ -5,8 +5,6 @@ transaction ends in time. B, bounds: measured values are within their caps. N, e
 which nothing happened proves nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Check the clients' outcomes and the ledgers' rows against the log's decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

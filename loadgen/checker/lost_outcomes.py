@@ -5,8 +5,6 @@ the caller got the outcome. That needs one clock for callers and log, and none o
 which the deployment finds its losses.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

@@ -9,8 +9,6 @@ millisecond, an order is searched that the handlers accept. It is a violation if
 if the final state differs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The result of a check: the first and the worst violation of every invariant, and counts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import StrEnum
 from typing import Any, Final, Self

@@ -3,8 +3,6 @@
 The log is read as an independent oracle: from its records, without its index or its verification.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager

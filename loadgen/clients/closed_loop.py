@@ -5,8 +5,6 @@ next transactions; the thread that called `run` only handles retries, milestones
 timeouts.
 """
 
-from __future__ import annotations
-
 import heapq
 import threading
 import time

@@ -1,7 +1,5 @@
 """CPU time by role: this process as the client, and the deployment's actors, with restarts."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -13,8 +13,6 @@ Each driver process writes a file of its own; the files of several processes are
 history.
 """
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 import threading

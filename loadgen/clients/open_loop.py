@@ -5,8 +5,6 @@ arrival, so the time that a transaction waits in this program is included (no co
 and refused transactions are not retried.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from array import array

@@ -4,8 +4,6 @@ It reads the stock and money that are held at the moment, and follows orders tha
 until they are settled or gone. `raytx.loadgen.checker` checks whether a reader may see that.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Compare two results by ratios, since a machine's own speed may change by the hour."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The result of a load, as `raytx load --json` prints it and `--save` stores it."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from pathlib import Path

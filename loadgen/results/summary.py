@@ -1,7 +1,5 @@
 """The summary of a run: one JSON object for programs, tables for a terminal."""
 
-from __future__ import annotations
-
 import os
 import socket
 from bisect import bisect_left

@@ -4,8 +4,6 @@ A number that could be either is decided by the table's other numbers, else an e
 option.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The workload `append`: transactions that read lists and append to them, at two services."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raytx.loadgen.workloads.workload import NumberedFeed, SeedDataFeed, Work

@@ -1,7 +1,5 @@
 """The example apps by workload, and by the options `--serializable` and `--flow`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

@@ -4,8 +4,6 @@ The numbers are measured on "Online Retail" (D. Chen, UCI Machine Learning Repos
 doi:10.24432/C5BW33), the 18,402 orders of known customers, 2010-12 to 2011-12.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

@@ -1,7 +1,5 @@
 """The workload `bank`: transfers between the accounts of two banks, half of them each way."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

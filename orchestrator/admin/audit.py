@@ -5,8 +5,6 @@ service's conservation checks. It trusts nothing but the databases. It works whe
 deployment is running; if it is, the report lists anything that could not be checked.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ Transactions continue while the databases are being opened, so the log is read b
 the ledgers. A row is valid if it fits any state that the transaction had in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import Enum, StrEnum, auto
 from heapq import merge

@@ -5,27 +5,34 @@ deployment from a directory into PostgreSQL, or back. A new directory is built b
 renamed when it is complete, so an interrupted one never has the target's name.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.deploy.code_copy import FOLDER, fetch_code, pack_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import NEXT_SAMPLE, WEBHOOKS, Place, of_copy, stopped
+from raytx.orchestrator.storage.place import (
+    NEXT_SAMPLE,
+    WEBHOOKS,
+    DeploymentRecord,
+    Manifest,
+    Place,
+    of_copy,
+    stopped,
+)
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
@@ -34,12 +41,6 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteSql
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
 from raytx.orchestrator.transaction_log.queries import counts_of
 from raytx.orchestrator.transaction_log.reader import LogReader, Position
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.storage.place import DeploymentRecord, Manifest
 
 # Called with the database that is being copied, the bytes copied so far, and their total.
 Progress = Callable[[str, int, int], None]

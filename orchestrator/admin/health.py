@@ -3,8 +3,6 @@
 `observe` reads the deployment's state, and `advise` applies one pure rule per problem.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

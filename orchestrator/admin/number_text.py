@@ -1,7 +1,5 @@
 """Formats numbers, sizes, durations and times for display, never in exponent notation."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, tzinfo
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Find and name Adya's anomalies in a history whose versions are known."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from enum import StrEnum

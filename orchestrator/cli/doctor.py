@@ -1,7 +1,5 @@
 """`raytx doctor`: whether this machine can run a deployment, and what to do where it cannot."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

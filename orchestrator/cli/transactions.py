@@ -1,7 +1,5 @@
 """`raytx list`, `watch` and `audit`, which read transactions directly from the databases."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

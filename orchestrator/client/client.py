@@ -1,7 +1,5 @@
 """The client for driver programs: submits transactions to a deployment and waits for outcomes."""
 
-from __future__ import annotations
-
 import atexit
 import operator
 import os

@@ -7,8 +7,6 @@ handles therefore costs no traffic, and no memory in the connection.
 
 # ruff: noqa: SLF001 - this is the other half of the handles
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -4,8 +4,6 @@ A client gets results, values and answers as plain data, which has lost the alia
 serializers of their models. In the other direction, plain data would lose the digits of numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - `_QueryChannel` is a part of the sender
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

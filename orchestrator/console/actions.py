@@ -4,8 +4,6 @@ An action is offered only while the deployment is running, and only for transact
 allows it. The shard checks the state again when the action arrives.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The console's connection to the deployment: a thread that samples it, and operator actions."""
 
-from __future__ import annotations
-
 import threading
 import time
 from enum import StrEnum

@@ -3,8 +3,6 @@
 A model whose fields are all scalars gets one input per field. Any other model is entered as JSON.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The console as a web application: its routes and error pages."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

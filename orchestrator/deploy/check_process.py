@@ -4,8 +4,6 @@ A builder or a validator may hang or crash. Its transaction is then skipped and 
 so that it cannot keep a deployment from starting.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

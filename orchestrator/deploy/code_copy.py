@@ -9,8 +9,6 @@ On a cluster the copy is a whole folder, or empty if the nodes have the code ins
 other machines through the database.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib.util

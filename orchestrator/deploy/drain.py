@@ -5,8 +5,6 @@ restarted meanwhile refuses them again, and when the draining program is killed,
 admits transactions again by itself. Sleeping flows are not awaited, and none wakes meanwhile.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing

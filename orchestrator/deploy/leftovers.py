@@ -1,7 +1,5 @@
 """Finds and kills the processes that a killed deployment left on this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Reads a deployment's record, from which other processes learn its state and its actors."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -6,8 +6,6 @@ themselves. Transactions may begin after this process has checked the code, so t
 it again. If the new code is refused then, or does not start, the old code runs again.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

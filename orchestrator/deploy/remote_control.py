@@ -1,7 +1,5 @@
 """`raytx down` and `raytx reload` for a supervisor on any machine, through the database."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing

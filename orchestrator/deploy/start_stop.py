@@ -1,7 +1,5 @@
 """Starts and stops a supervisor from another process, for `raytx up` and `raytx down`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

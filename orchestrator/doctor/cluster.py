@@ -1,7 +1,5 @@
 """Checks a Ray cluster: its nodes, and how it reacts to the loss of one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks a PostgreSQL server; each check is a function of the facts from `read_facts`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -14,8 +14,6 @@ receives. The server therefore counts the results of a session, and a client tha
 also resends everything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import uuid

@@ -4,8 +4,6 @@ The first frame is a `Handshake` of at most `HANDSHAKE_BYTES_MAX`. Then `Request
 `Response`s the other, in any order, matched by number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The outcome of a failed call is unknown, so every call here raises IndefiniteErr
 and the caller retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol, TypeVar

@@ -3,8 +3,6 @@
 An import path is `package.module:attribute`.
 """
 
-from __future__ import annotations
-
 import decimal
 import importlib
 import sys

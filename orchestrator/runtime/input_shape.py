@@ -4,8 +4,6 @@ One of the two may have been edited since. pydantic ignores fields that a model 
 such a field would be lost silently.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress

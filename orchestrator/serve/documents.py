@@ -1,7 +1,5 @@
 """The JSON documents of the HTTP API: outcomes, webhook events, and problems with their status."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The OpenAPI document of the HTTP API, made from the app's models, and the page that shows it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

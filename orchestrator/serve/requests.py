@@ -1,7 +1,5 @@
 """Reads a request's idempotency key, wait and JSON body; invalid ones raise `RequestError`."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

@@ -5,11 +5,10 @@ They do not include the store's owner or its number of commits.
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
-from __future__ import annotations
-
 import hashlib
+from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -23,9 +22,6 @@ from raytx.orchestrator.storage.tables import (
     Columns,
     Snapshot,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 # A row may have a megabyte
 CHUNK_ROWS: Final = 500

@@ -1,7 +1,5 @@
 """The data location for SQLite: a directory with a database for the log and for each service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial

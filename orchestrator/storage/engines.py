@@ -1,7 +1,5 @@
 """Chooses the engine by what `--data` names: a directory, or a PostgreSQL database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

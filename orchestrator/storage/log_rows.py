@@ -4,11 +4,10 @@ The table `records` holds every fact of the log, and the other tables index it. 
 `acts`: it holds operator actions, numbered without gaps, and outlives their transactions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 import msgspec
 
@@ -33,9 +32,6 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Sql
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 # The first digits of a transaction's id: its time in units of 256 ms.
 BUCKET_DIGITS = 10

@@ -9,8 +9,6 @@ A holder removes its record before it releases the lock. So a recorded process e
 lock or is dead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -8,10 +8,10 @@ import os
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -20,9 +20,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 DIRECTORY_SCHEMA = 1
 # A process that only checks whether the lock is held takes it for a moment.

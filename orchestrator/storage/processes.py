@@ -1,7 +1,5 @@
 """Identifies, signals and waits for processes without being misled by reused pids."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -2,13 +2,12 @@
 
 # ruff: noqa: S608 - queries are made of constants; `tables.py` explains the methods
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Sequence
+from typing import Any, Final
 
 import msgspec
 
-from raytx.orchestrator.core.records import Staged, Woken
+from raytx.orchestrator.core.records import Act, Staged, StoredTransaction, Woken
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
     as_decided,
@@ -35,11 +34,6 @@ from raytx.orchestrator.storage.tables import (
     Sql,
     key_range,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from raytx.orchestrator.core.records import Act, StoredTransaction
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000

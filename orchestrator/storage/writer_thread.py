@@ -6,8 +6,6 @@ that turns out to be slow (the disk hesitates, a handler computes) blocks the lo
 after it run in the thread again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

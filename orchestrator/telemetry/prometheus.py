@@ -1,7 +1,5 @@
 """Reads and writes Prometheus's text format, using the names under which Ray exports metrics."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The stored form is a map from field names to plain data.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import deque

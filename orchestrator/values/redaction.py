@@ -1,7 +1,5 @@
 """Removes secrets from data and text that people see: logs, the console, the command line."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ They are read back with their own type. That includes `SecretStr` and `SecretByt
 shows data need not know which fields are secret.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields, is_dataclass

@@ -7,8 +7,6 @@ outlive their supervisor: only `raytx down` stops the deployment.
 Ray terminates a driver that loses its GCS, so the work is done in a restartable child process.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import mmap

@@ -8,8 +8,6 @@ may open connections or start threads when it is imported, and neither survives 
 start by themselves.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os
@@ -18,15 +16,13 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raytx.orchestrator.deploy.supervisor import ray_worker
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # Variables that are read when a process starts: a worker that has others is not forked
 _READ_AT_START = ("PYTHON", "LD_", "MALLOC_")

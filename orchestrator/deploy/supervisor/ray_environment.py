@@ -5,8 +5,6 @@ namespace and worker hooks. Ray reads most of them on import, so a process that 
 be launched with `supervisor_environment`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 PREFIX = "RAY_"

@@ -6,8 +6,6 @@ and logs readable by this user only, and writes no "current cluster" file that w
 programs to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The simulated disk of most schedules: a journal of batches that are written, then synced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 from typing import Any

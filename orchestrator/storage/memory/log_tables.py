@@ -1,7 +1,5 @@
 """The transaction log's tables in memory; they have no index for searches."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 

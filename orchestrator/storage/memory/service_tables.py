@@ -1,7 +1,5 @@
 """A service's tables in memory."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final

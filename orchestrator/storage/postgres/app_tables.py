@@ -7,8 +7,9 @@ was committed; if not, `TransactionLostError` tells the caller to run the handle
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import psycopg
 
@@ -23,9 +24,6 @@ from raytx.orchestrator.storage.postgres.connection import Connection
 from raytx.orchestrator.storage.postgres.days import create_day
 from raytx.orchestrator.storage.postgres.schema import find_store
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 T = TypeVar("T")
 

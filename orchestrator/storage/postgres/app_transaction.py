@@ -6,10 +6,9 @@ nothing that an earlier handler has set. It cannot commit, and writes nothing ou
 transaction.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 import psycopg
 from psycopg.adapt import AdaptersMap
@@ -17,12 +16,8 @@ from psycopg.pq import TransactionStatus
 
 from raytx.orchestrator.storage.postgres.connection import Connection, user_error
 from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import StoreError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 T = TypeVar("T")
 

@@ -4,30 +4,24 @@ PostgreSQL's text cannot hold the character \0, which a key or a message may hav
 as \1\1, and \1 as \1\2; that keeps the order of texts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import psycopg
+from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Format
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Columns, Sql
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from psycopg.abc import Buffer
-
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 # Unless the URL says otherwise: a server that has vanished is given up within seconds
 _DEFAULTS: Final = {

@@ -8,12 +8,10 @@ stay, such as those of sleeping flows, the other rows are deleted instead.
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
-from __future__ import annotations
-
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import psycopg
 
@@ -21,9 +19,6 @@ from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
 from raytx.orchestrator.storage.postgres.connection import Connection, array
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 DAY_MS: Final = 86_400_000
 # A day has a whole number of the time index's buckets

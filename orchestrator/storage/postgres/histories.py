@@ -12,23 +12,18 @@ A plain restart also begins a history, because it looks the same as a restored v
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 
 from raytx.orchestrator.core.ids import PARTITIONS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.postgres.connection import may_pass
+from raytx.orchestrator.storage.postgres.connection import Connection, may_pass
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
+from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.storage.postgres.connection import Connection
-    from raytx.orchestrator.storage.tables import Sql
 
 # A restart keeps it; a promotion and a restored dump change it
 _LINEAGE: Final = (

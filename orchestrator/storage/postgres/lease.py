@@ -9,12 +9,11 @@ All functions here raise like `borrowed`.
 
 # ruff: noqa: S608 - statements are made of constants
 
-from __future__ import annotations
-
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -22,12 +21,8 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord, of_copy
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, read_catalog
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 RENEW_S = 1.0
 # A lease that is not renewed for so long, while the database answers, may be taken

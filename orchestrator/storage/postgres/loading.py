@@ -1,8 +1,6 @@
 """Fill a new schema with the content of another deployment."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Mapping
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.contents import Table, chunks_of, meta_of
@@ -19,13 +17,8 @@ from raytx.orchestrator.storage.postgres.schema import (
 )
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
-from raytx.orchestrator.storage.tables import type_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-    from raytx.orchestrator.storage.tables import Columns, Snapshot
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.storage.tables import Columns, Snapshot, type_of
 
 
 def load_schema(

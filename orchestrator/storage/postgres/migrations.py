@@ -5,10 +5,9 @@ and can be run again. Every process migrates before it opens or creates a store,
 a migration that a failover has lost. Readers never migrate.
 """
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from raytx.orchestrator.storage.postgres.connection import Connection
 from raytx.orchestrator.storage.postgres.days import create_partitions
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.schema import (
@@ -17,11 +16,8 @@ from raytx.orchestrator.storage.postgres.schema import (
     partitioned_tables,
     read_catalog,
 )
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.storage.postgres.connection import Connection
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 # Claims the next number of every store for an owner that does not exist
 _FENCE_OWNERS: Final = """

@@ -1,7 +1,5 @@
 """A data location that is a schema in a PostgreSQL database."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping

@@ -5,16 +5,12 @@ or statement mode it would lose them, and other programs would get them. A poole
 its mode to ordinary clients, so two connections ask which server process they have.
 """
 
-from __future__ import annotations
-
 import select
+from collections.abc import Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psycopg
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 # In a busy pool, two clients may keep their server processes for a few statements by chance
 ROUNDS: Final = 4

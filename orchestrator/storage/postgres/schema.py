@@ -6,20 +6,16 @@ reader serves both. `records` and `keys` name the transaction too, by which they
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
-from __future__ import annotations
-
 import re
 import uuid
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.connection import Connection, damaged
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 FIRST_VERSION: Final = 1
 SERVER_VERSION_MIN: Final = 14

@@ -1,7 +1,5 @@
 """The server properties that `raytx doctor` reads; this needs no privileges."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN

@@ -1,12 +1,11 @@
 """Readers of a store in PostgreSQL: each is a read-only transaction with one snapshot."""
 
-from __future__ import annotations
-
 import atexit
 import os
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psycopg
 
@@ -20,12 +19,8 @@ from raytx.orchestrator.storage.postgres.connection import (
     user_error,
 )
 from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog, read_meta
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Columns, Snapshot, StoreError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 FETCH_ROWS: Final = 1_000
 # Connections that a process keeps for later: a new one costs the server more than most reads

@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 import psycopg
@@ -49,6 +50,7 @@ from raytx.orchestrator.storage.postgres.schema import (
     read_meta,
     table_names,
 )
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import (
     Columns,
     LogChanges,
@@ -61,11 +63,6 @@ from raytx.orchestrator.storage.tables import (
     type_of,
 )
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 T = TypeVar("T")
 

@@ -4,8 +4,6 @@ A password is taken out of the URL at once. It is kept in the environment alone,
 processes that this one starts find it, so that no record, message or command line has it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

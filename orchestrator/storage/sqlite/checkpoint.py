@@ -16,8 +16,6 @@ SQLite also makes a checkpoint when the last connection is closed. After an erro
 therefore closed without one (`Files.abandon`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

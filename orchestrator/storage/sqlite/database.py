@@ -9,13 +9,13 @@ mark. The mark's file is created before the database, so a missing one shows tha
 and is refused too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import sqlite3
 import time
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Literal
 
 import msgspec
 
@@ -23,7 +23,7 @@ from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import HeldError
 from raytx.orchestrator.storage.sqlite.checkpoint import WAL_PAGES_FULL, WriteAheadLog
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files, Lock
 from raytx.orchestrator.storage.sqlite.disk_failure import (
     RESERVED_BYTES,
     CopyError,
@@ -46,6 +46,7 @@ from raytx.orchestrator.storage.sqlite.high_water_mark import (
 )
 from raytx.orchestrator.storage.sqlite.migrations import (
     FIRST_SCHEMA,
+    Migration,
     MigrationError,
     incompatible,
     migrate,
@@ -53,13 +54,6 @@ from raytx.orchestrator.storage.sqlite.migrations import (
 )
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from raytx.orchestrator.storage.sqlite.disk import Files, Lock
-    from raytx.orchestrator.storage.sqlite.migrations import Migration
 
 SQLITE_VERSION = sqlite3.sqlite_version_info
 # Every database has this table. It stores the names below, and what its kind adds to them.

@@ -5,8 +5,6 @@
 (`raytx.orchestrator.testing.disk.simulated_disk`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

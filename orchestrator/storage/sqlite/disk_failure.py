@@ -18,8 +18,6 @@ which is safe only where that log is on the disk.
 Once the second name exists, the next opening continues from there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

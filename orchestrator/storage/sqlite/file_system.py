@@ -7,8 +7,6 @@ on one machine: folders that a virtual machine or Docker Desktop shares with its
 systems in user space (FUSE).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -7,8 +7,6 @@ torn write costs one slot and never the older value. The mark is written after e
 synced, so it may lag behind the database but is never ahead of it.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from contextlib import closing

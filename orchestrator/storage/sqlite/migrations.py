@@ -7,15 +7,12 @@ schema number rises by one with every migration.
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.disk_failure import is_full, is_io_error
-
-if TYPE_CHECKING:
-    import sqlite3
-    from pathlib import Path
 
 Migration = Callable[["sqlite3.Connection"], None]
 """Brings a database from one schema to the next, in an open transaction that it must not end."""

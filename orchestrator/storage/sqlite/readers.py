@@ -1,7 +1,5 @@
 """Readers of the log's and the services' databases: each has one snapshot, and takes no lock."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from pathlib import Path

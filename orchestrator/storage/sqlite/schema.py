@@ -1,7 +1,5 @@
 """The tables of the log's and the services' databases, with their migrations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

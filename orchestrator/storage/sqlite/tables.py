@@ -1,7 +1,5 @@
 """The port on SQLite: how the owners of the log and of a service write and purge their tables."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
