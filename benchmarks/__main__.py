@@ -254,7 +254,6 @@ def render(
 def to_json(
     name: str, comparison: Comparison, rounds: Rounds, once: Rounds | None = None
 ) -> dict[str, Any]:
-    """Return all runs, the medians of every value, and the ratios of the shown ones."""
     return {
         "benchmark": name,
         "ok": all_ok(rounds | (once or {})),

@@ -84,7 +84,6 @@ def smallbank(plans: Iterable[Plan]) -> Comparison:
 
 
 def steps(plan: Plan) -> Comparison:
-    """Compare flows of 100 and of 1,000 steps, one at a time."""
     alone = replace(plan, scenario=Scenario.STEPS, concurrency=ONE_IN_FLIGHT)
     sides = {f"{count:,} steps": replace(alone, steps=count) for count in (100, 1_000)}
     return Comparison(sides, next(iter(sides)), ("latency_ms.p50", "cpu_us_per_order.total"))
@@ -119,7 +118,6 @@ def floor(plan: Plan) -> Comparison:
 
 
 def history(plan: Plan, directories: Mapping[int, str]) -> Comparison:
-    """Compare with data directories that have transactions already, by their number."""
     before = {
         f"{count:,} before": replace(plan, history=directory)
         for count, directory in directories.items()
@@ -139,7 +137,6 @@ def shards(plan: Plan, counts: Iterable[int]) -> Comparison:
 
 
 def latency(plan: Plan, capacity_per_s: float) -> Comparison:
-    """Measure latency one at a time, with 16 in flight, and in an open loop at half capacity."""
     few = min(plan.orders, 2_000)
     sides = {
         "alone": replace(
@@ -153,7 +150,6 @@ def latency(plan: Plan, capacity_per_s: float) -> Comparison:
 
 
 def memory(plan: Plan) -> Comparison:
-    """Measure every actor's memory after N orders, and after ten times as many."""
     return Comparison(
         {"raytx": replace(plan, further=9 * (plan.orders + plan.warm_up))},
         "",
@@ -233,7 +229,6 @@ class Preparation:
         return systems(self._plan, self._others(OTHERS), self._asked.other_orders)
 
     def _others(self, known: Sequence[System]) -> list[System]:
-        """Return those of a benchmark's other systems that are asked for and installed."""
         if System.RAYTX in self._asked.only:
             raise DefiniteError(
                 ErrorCode.INVALID_INPUT,
@@ -299,7 +294,6 @@ class Preparation:
         return history(retaining, directories)
 
     def _latency(self) -> Comparison:
-        """Use half of the given capacity, or else measure it."""
         capacity = 2 * self._asked.rate_per_s
         if not capacity:
             capacity = self._valid_run(self._plan).orders_per_s

@@ -78,7 +78,6 @@ def main(
     options: Annotated[list[str], typer.Argument(help="Of `raytx load` for the shop, after --.")],
     pairs: Annotated[int, typer.Option(min=1, help="Runs on each engine.")] = 3,
 ) -> None:
-    """Print every run, and PostgreSQL's orders/s divided by SQLite's."""
     sides, ratios = [("SQLite", on_sqlite), ("PostgreSQL", on_postgres)], []
     for _ in range(pairs):
         runs = {}

@@ -176,7 +176,6 @@ def _cpu_s(process: psutil.Process) -> float:
 def check_stored(
     measured: Measured, data: Path, app: Any, *, began_ms: int, committed: int
 ) -> None:
-    """Check that the audit is ok, and that the log has committed what clients got as committed."""
     check_audit(measured, data, app)
     stored = select_value(
         DataDirectory(data).log_path,

@@ -85,7 +85,6 @@ def place_all(port: Port, works: Sequence[Work], concurrency: int) -> Tally:
 def measure(
     port: Port, workload: Workload, plan: Plan, *, progress: Progress | None = None
 ) -> Tally:
-    """Place the measured orders, in a closed or open loop as the plan says."""
     if not plan.rate_per_s:
         return place(port, workload, plan.warm_up, plan.orders, plan.concurrency, progress=progress)
     feed = OrderRange(workload, plan.warm_up, arriving(plan))
@@ -125,7 +124,6 @@ def _arrivals(plan: Plan) -> Arrivals:
 
 
 def warm_up(port: Port, workload: Workload, plan: Plan) -> int:
-    """Load the seed data, place the warm-up orders, and return how many of them committed."""
     feed = SeedDataFeed(workload.run, workload.seed_inputs())
     Driver(port, feed, concurrency=SEED_CONCURRENCY, patience_s=PATIENCE_S).run()
     if not plan.warm_up:

@@ -128,7 +128,6 @@ class Measured(msgspec.Struct, kw_only=True):
 
 @contextmanager
 def data_directory(plan: Plan) -> Iterator[Path]:
-    """Yield the history's directory, or a temporary one."""
     if plan.history:
         yield Path(plan.history)
         return

@@ -59,7 +59,6 @@ def run(plan: Plan) -> Measured:
 
 
 def _load(client: Client, plan: Plan) -> Measured:
-    """Warm up, then measure ordinary orders and the actors' memory after them."""
     workload = orders.workload_of(plan)
     orders.warm_up(client, workload, plan)
     _, measured = metered(client, partial(orders.measure, client, workload, plan), ["inquiries"])
@@ -71,7 +70,6 @@ def _load(client: Client, plan: Plan) -> Measured:
 
 
 def _fall_asleep(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
-    """Place the sleepers, and compare a load in the same processes with the one before them."""
     seeding = replace(plan, orders=plan.sleepers, warm_up=0)
     workload = orders.workload_of(seeding)
     orders.warm_up(client, workload, seeding)
@@ -96,7 +94,6 @@ def _fall_asleep(client: Client, plan: Plan, before: Measured) -> dict[str, floa
 
 
 def _approve(plan: Plan, place: Place) -> Measured:
-    """Approve all sleepers, wait until they have committed, and audit all runs on the location."""
     with closing(place.read_log()) as log:
         ids = sleepers_of(log, PLACE_ORDER, app.saga(PLACE_ORDER).version, plan.sleepers)
     measured = Measured(ok=True, orders=len(ids), committed=0, wall_s=0.0)
@@ -120,7 +117,6 @@ def _approve(plan: Plan, place: Place) -> Measured:
 
 
 def _request_all(request: Callable[[Any], Any], items: Iterable[Any], concurrency: int) -> None:
-    """Make a request for each item, with a limited number of answers outstanding."""
     pending: deque[Any] = deque()
     for item in items:
         if len(pending) == concurrency:

@@ -156,7 +156,6 @@ class Models:
             self.place(app.saga("open_books"), data)
 
     def place(self, saga: Saga, data: dict[str, Any]) -> None:
-        """Run the app's code for one transaction that commits."""
         model = saga.decode_input(saga.encode_input(data))
         results: dict[str, Any] = {}
         held = []
@@ -216,7 +215,6 @@ def main(
     *,
     flow: Annotated[bool, typer.Option("--flow", help="Write the order as a Flow.")] = False,
 ) -> None:
-    """Print the CPU time of an order by stage."""
     found = measure(count, group, FLOW_SHOP if flow else SHOP)
     alone = found.pop(MODELS)
     table = Table("stage", "CPU us per order", box=None)

@@ -119,7 +119,6 @@ class BaselineStores:
             self.load_seed_data(f"{workload.run}-books-{number}", data)
 
     def load_seed_data(self, key: str, data: dict[str, Any]) -> None:
-        """Run one seed data transaction through the services' handlers."""
         saga = self.app.saga("open_books")
         model = saga.validate_input(data)
         begun = self.begun(saga, key, saga.encode_input(data), "", self.now_ms())

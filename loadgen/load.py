@@ -59,8 +59,6 @@ Statuses = Callable[[], Sequence[Mapping[str, Any]]]
 
 @dataclass(frozen=True, slots=True)
 class UncheckedRun:
-    """A run whose orders are placed, before it is checked."""
-
     placed: PlacedOrders
     usage: Usage
     settings: Settings
@@ -114,7 +112,6 @@ class _Runner:
     last: list[tuple[Prepared, UncheckedRun]] = field(default_factory=list)
 
     def run(self, plan: LoadPlan, prepared: Prepared | None = None) -> UncheckedRun:
-        """Load the seed data of one plan and place its orders."""
         if ":" in plan.workload:
             plan = replace(plan, first_sample=take_samples(plan.data, plan.samples_max))
             prepared = prepare(plan)
@@ -144,7 +141,6 @@ class _Runner:
 
     @contextmanager
     def _chaos(self, plan: LoadPlan) -> Iterator[Watch | None]:
-        """Inject the faults of `--chaos`, if any, while orders are placed."""
         if plan.chaos is None:
             yield None
             return
@@ -272,7 +268,6 @@ def conclude(
     history: History,
     earlier: Mapping[str, StateBefore] = NO_STATES,
 ) -> Summary:
-    """Audit all stores, and check the history against them and against the state before the run."""
     plan, placed = prepared.plan, unchecked.placed
     audited = audit(plan.data, app)
     notes = [] if plan.arrivals is None else list(plan.arrivals.notes)

@@ -142,7 +142,6 @@ class LoadPlan:
             yield f"--duration must be above 0, at most {limit}; got {self.duration_s}"
 
     def _conflicts(self) -> Iterator[str]:
-        """Yield the options that `--processes` or `--find-capacity` rules out."""
         remedy = f"--processes {self.processes}: raise it or lower --processes"
         if self.orders is not None and self.orders < self.processes:
             yield f"--orders: {self.orders} is too few for {remedy}"
@@ -160,7 +159,6 @@ class LoadPlan:
 
     @property
     def observed(self) -> frozenset[str]:
-        """Return the sagas whose inputs and results are recorded in the history."""
         return Appends.orders_are if self.workload == APPEND else frozenset()
 
     @property
@@ -191,7 +189,6 @@ class LoadPlan:
 
     @property
     def samples_max(self) -> int:
-        """Return how many examples of a user's own saga all processes together may place."""
         return self.processes * self.share(0).orders_made
 
     @property
@@ -353,7 +350,6 @@ def _own_saga(plan: LoadPlan, orders: int, run: str) -> Samples:
 
 
 def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
-    """Return the app, its import path, and the one saga whose examples are placed."""
     app, path, names = find_sagas(Plan(workload, chosen))
     if len(names) != 1:
         examples = ", ".join(names) or "no saga"

@@ -21,8 +21,6 @@ ASYNCIO_IN_A_FLOW = (
 
 
 class CallSite(NamedTuple):
-    """A line of the app's code."""
-
     code: CodeType
     line: int
 
@@ -48,7 +46,6 @@ class NoEventLoop:
         self._refuse = refuse
 
     def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function while this object is the running loop."""
         running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
         hooks = sys.get_asyncgen_hooks()
         # The real loop's hooks would close the app's async generators in tasks of that loop

@@ -47,7 +47,6 @@ def source_file_of(file: str) -> str:
 
 
 def is_installed(path: Path) -> bool:
-    """Whether a path belongs to the interpreter or to an installed package."""
     installed = {Path(found).resolve() for found in sysconfig.get_paths().values()}
     path = path.resolve()
     return bool(installed.intersection([path, *path.parents])) or not _INSTALLED.isdisjoint(

@@ -74,7 +74,6 @@ def clipped(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
 
 
 def is_deeper(value: Any, levels: int = NESTING_MAX) -> bool:
-    """Whether plain data has more than `levels` levels of lists and maps."""
     level = [value]
     for _ in range(levels + 1):
         level = [

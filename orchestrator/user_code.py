@@ -67,7 +67,6 @@ _is_customised = False
 
 
 def use_decimal_context(context: decimal.Context) -> None:
-    """Make this the decimal context of the app's code, in all threads of this process."""
     global _app_decimal, _is_customised  # noqa: PLW0603 - read for every call of the app's code
     _app_decimal, default = context.copy(), decimal.DefaultContext.copy()
     _app_decimal.clear_flags()
@@ -317,7 +316,6 @@ def _locals(frame: FrameType) -> list[Any]:
 
 
 def _spellings(secret: str | bytes) -> set[str]:
-    """The secret as text, and as `repr` escapes it."""
     text = secret.decode(errors="replace") if isinstance(secret, bytes) else secret
     return {
         spelt for spelt in (text, repr(secret).lstrip("b")[1:-1]) if len(spelt) >= _SECRET_CHARS_MIN

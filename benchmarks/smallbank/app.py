@@ -44,8 +44,6 @@ class Opening(BaseModel):
 
 
 class Accounts(SerializableService):
-    """One account for each customer."""
-
     def transact_open(self, state: State, request: Opening) -> Opening:
         for customer in range(request.first, request.first + request.count):
             state[str(customer)] = request.balance_minor

@@ -109,8 +109,6 @@ def money_held(url: str) -> int:
 
 
 class Teller:
-    """Runs transactions on one connection."""
-
     def __init__(self, url: str, system: System) -> None:
         self.retries = 0
         self._connection = psycopg.connect(url, autocommit=True, prepare_threshold=0)

@@ -32,7 +32,6 @@ def run(plan: Plan) -> Measured:
 
 
 def openings(customers: int) -> list[Work]:
-    """Return the transactions that create all accounts."""
     works = []
     for first in range(0, customers, ACCOUNTS_PER_STEP):
         count = min(ACCOUNTS_PER_STEP, customers - first)

@@ -40,7 +40,6 @@ class Call(NamedTuple):
 
 
 def calls_of(plan: Plan) -> list[Call]:
-    """Return the warm-up and the measured transactions of a plan."""
     chance = random.Random(plan.seed)
     # Popular customers are scattered, so that they share no page of a table or an index
     customers = chance.sample(range(plan.customers), plan.customers)
@@ -57,7 +56,6 @@ def calls_of(plan: Plan) -> list[Call]:
 def check_run(
     measured: Measured, plan: Plan, warm_up: Tally, tally: Tally, *, held_minor: int, penalties: int
 ) -> None:
-    """Add the commit rate, and check the outcomes against the money that the accounts hold."""
     business = tally.orders.aborted_by_code[NOT_COVERED]
     conflicts = measured.orders - measured.committed - business
     measured.figures |= {

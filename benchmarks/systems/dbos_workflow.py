@@ -78,7 +78,6 @@ class Shop:
         self.outbox.send(order["order_id"], order["email"], tracking)
 
     def undo(self, order: dict[str, Any]) -> None:
-        """Revert the first two steps."""
         with self._lock:
             self.stock.put_back(order["order_id"])
             self.money.refund(order["order_id"])

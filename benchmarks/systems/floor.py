@@ -344,7 +344,6 @@ class OrderContent(NamedTuple):
 
 
 def content_of(order: Mapping[str, Any]) -> OrderContent:
-    """Return what an order (the input of place_order) leaves."""
     order_id, customer = order["order_id"], order["customer"]
     amount, currency = order["amount_minor"], order["currency"]
     units: dict[str, int] = {}

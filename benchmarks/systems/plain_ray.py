@@ -100,7 +100,6 @@ def _measure(plan: Plan) -> Measured:
 
 
 def _servers() -> list[int]:
-    """Return the pids of Ray's servers, which this process has started."""
     return [
         child.pid
         for child in psutil.Process().children()

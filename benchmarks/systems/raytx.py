@@ -48,7 +48,6 @@ _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND sa
 
 
 def run(plan: Plan) -> Measured:
-    """Run a plan, from the start of Ray to the audit."""
     with data_directory(plan) as data:
         began_ms, began_s = time.time_ns() // 1_000_000, time.perf_counter()
         with deploy(plan, data, FLOW_SHOP if plan.system is System.FLOW else SHOP) as client:
@@ -66,7 +65,6 @@ def run(plan: Plan) -> Measured:
 
 
 def deploy(plan: Plan, data: Path | str, app: str) -> Client:
-    """Start an embedded deployment with the plan's settings."""
     place = place_at(data)
     settings = parse_settings(plan.settings, place.settings())
     open_max = max(settings.open_transactions_max, ROOM * plan.orders if plan.kill else 0)
@@ -157,7 +155,6 @@ class _Run:
         return measured
 
     def _further(self, before: Snapshot) -> dict[str, float]:
-        """Place more orders on the same deployment, and compare the actors' memory."""
         plan = self._plan
         first = plan.warm_up + orders.arriving(plan)
         tally = orders.place(self._client, self._workload, first, plan.further, plan.concurrency)
@@ -199,7 +196,6 @@ def summary(tally: Tally, usage: Usage) -> Measured:
 
 
 def _log_open_s(data: Path) -> float:
-    """Return how long the transaction log takes to open, with the deployment stopped."""
     began_s = time.perf_counter()
     LogStore(SqliteLogTables(DataDirectory(data).log_path, "opening"), "opening", WEEK_MS).close()
     return time.perf_counter() - began_s

@@ -95,7 +95,6 @@ class ChaosOptions:
         return self.flow or self.workload == MIXED
 
     def replay(self) -> str:
-        """Return the command that repeats the run in a temporary directory."""
         flags = {field.name: getattr(self, field.name) or None for field in fields(self)}
         is_timed = not (self.zombies or self.partitions or self.failovers)
         flags["minutes"] = f"{self.minutes:g}" if is_timed else None
@@ -143,7 +142,6 @@ class Fault(ABC):
         """Run one round, counted from 1, and wait until callers are served again."""
 
     def is_over(self) -> bool:
-        """Return whether the remaining rounds are skipped."""
         return False
 
     def heal(self) -> None:  # noqa: B027 - optional
@@ -287,7 +285,6 @@ class Campaign:
             self._fault.heal()
 
     def record(self, *faults: InjectedFault) -> None:
-        """Record faults when they are injected, and again after their recovery."""
         for fault in faults:
             self.view.show(fault)
             if fault.killed:
@@ -302,7 +299,6 @@ class Campaign:
             self._rss_mb[name] = max(rss_mb, self._rss_mb.get(name, 0))
 
     def finish(self) -> ChaosReport:
-        """Stop placing orders, wait until no transaction is open, stop everything, and check."""
         report, data = self._report, self.deployed.place.path
         self._history.note(HEALED)
         memory = {f"rss_mb:{actor}": rss_mb for actor, rss_mb in self._rss_mb.items()}
@@ -350,7 +346,6 @@ class Campaign:
             yield from ("woken_by_event", "woken_without_event")
 
     def _measure(self) -> None:
-        """Record the memory of every actor, and restart the driver if it has exited."""
         for actor, process in self.targets.running().items():
             self.measure_memory(actor, process.pid)
         if self.load.ended:

@@ -117,7 +117,6 @@ def _draw(key: str, what: str) -> int:
 
 
 def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> Workload:
-    """Return the orders of a run, followed by the `PROBES`."""
     baskets = make_baskets(min(orders, BASKETS), seed, lines)
     return Workload(baskets, orders=orders + PROBES, run=run)
 

@@ -69,7 +69,6 @@ class PlanText:
         return found
 
     def plan(self, actors: list[str], *, has_files: bool = True) -> Plan:
-        """Return the plan for these actors, whose databases may be files or not."""
         kinds = parse_kinds(self.faults, ON_ACTORS) or (
             ON_ACTORS if has_files and has_strace() else ON_ACTORS - DISK_KINDS
         )
@@ -80,8 +79,6 @@ class PlanText:
 
 @dataclass(slots=True)
 class ChaosSummary:
-    """The faults injected during a load, for its summary."""
-
     plan: Plan | None = None
     faults: list[InjectedFault] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
@@ -130,7 +127,6 @@ class InProcessLoad:
                 self._changed.notify_all()
 
     def wait_begun(self) -> None:
-        """Wait for the first outcome, or for the end of the load."""
         with self._changed:
             self._changed.wait_for(lambda: self._begun or self._over)
 
@@ -169,7 +165,6 @@ class InProcessLoad:
 def inject_during_load(
     text: str, deployment: Deployment, console: Console
 ) -> Iterator[tuple[InProcessLoad, ChaosSummary]]:
-    """Inject the faults of a `PlanText` while in the context, starting with the first outcome."""
     targets = Targets(deployment.data_dir)
     plan = PlanText.parse(text).plan(targets.actors(), has_files=not targets.place.is_shared)
     load, summary = InProcessLoad(deployment), ChaosSummary(plan)

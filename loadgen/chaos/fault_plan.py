@@ -193,7 +193,6 @@ def _cost_s(kind: Kind) -> float:
 
 
 def _spread(draw: random.Random, frequent: list[Kind], rare: list[Kind]) -> list[Kind]:
-    """Insert the rare faults among the frequent ones at about equal distances."""
     order = list(frequent)
     for index, kind in reversed(list(enumerate(rare))):
         place = (index + draw.uniform(0.3, 0.9)) * len(frequent) / len(rare)

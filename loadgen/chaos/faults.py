@@ -121,7 +121,6 @@ class PlannedFaults(Fault):
         return str(self._plan)
 
     def environment(self) -> Mapping[str, str]:
-        """Return an environment in which Ray loses `rpc_percent` of its requests and replies."""
         if not (percent := self.options.rpc_percent):
             return os.environ
         failure = {"num_failures": 10**6, "req_failure_prob": percent, "resp_failure_prob": percent}

@@ -36,7 +36,6 @@ class Targets:
         return ["log", *record.services, *(f"shard-{index}" for index in range(record.shards))]
 
     def record(self) -> DeploymentRecord:
-        """Return the record of the deployment that runs or last ran."""
         record = self.place.record()
         if record is None:
             raise IndefiniteError(ErrorCode.UNREACHABLE, f"nothing ever ran on {self.place.path}")

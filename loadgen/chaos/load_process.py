@@ -133,7 +133,6 @@ class LoadProcess:
                 pipe.close()
 
     def drain(self) -> None:
-        """Tell the driver to place no more orders, and to exit when all have an outcome."""
         self._send(drain=True)
 
     def wait_drained(self, limit_s: float) -> bool:
@@ -160,7 +159,6 @@ class LoadProcess:
         return self._ray_killed_ns or 0
 
     def total(self) -> Counter[str]:
-        """Return the outcomes of all driver processes, and the orders repeated or cancelled."""
         return self._past + self.counts.outcomes.copy() + Counter(self.progress.counts)
 
     def _listen(self, process: subprocess.Popen[bytes]) -> None:

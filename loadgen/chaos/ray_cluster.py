@@ -237,7 +237,6 @@ class SimulatedMachine:
         self.home = Path(f"/proc/{self._first.pid}/root{disk}")
 
     def command(self) -> tuple[str, ...]:
-        """Return the prefix that runs a command on this machine, in its home directory."""
         user = ["--user", "--preserve-credentials"] if os.geteuid() else []
         homes = (f"HOME={self.disk}", f"TMPDIR={self.disk}", f"XDG_STATE_HOME={self.disk}/state")
         enter = ("nsenter", f"--target={self._first.pid}", *user, *_NAMESPACES)
@@ -298,7 +297,6 @@ class Network:
         return f"{self._SUBNET}.{index}.2"
 
     def command(self, index: int) -> tuple[str, ...]:
-        """Return the prefix that runs a command in a namespace."""
         return ("ip", "netns", "exec", f"{self._name}-{index}")
 
     def drop(self, index: int, drop: Drop) -> None:

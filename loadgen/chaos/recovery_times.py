@@ -70,7 +70,6 @@ class Load(Protocol):
 def await_recoveries(
     load: Load, faults: Sequence[InjectedFault], on_recovery: Callable[[InjectedFault], None]
 ) -> None:
-    """Wait until every affected actor has served callers, and record how long that took."""
     waited = [fault for fault in faults if fault.waited]
     numbers = [
         load.watch_recovery("log" if fault.kind in LOSES_DRIVER else fault.actor, fault.at_ns)

@@ -21,8 +21,6 @@ TERMINAL_S_MAX = 10.0
 
 
 class Checked(Protocol):
-    """The result of an audit or of a check."""
-
     @property
     def ok(self) -> bool:
         """Return whether it found no violation."""
@@ -75,7 +73,6 @@ class ChaosReport:
 
     @property
     def orders(self) -> int:
-        """Return the number of orders with an outcome."""
         return self.outcomes.get("COMMITTED", 0) + self.outcomes.get("ABORTED", 0)
 
     def all_failures(self) -> list[str]:
@@ -189,7 +186,6 @@ def spread(values: Iterable[float]) -> dict[str, float]:
 
 
 def _worst(check: Checked) -> list[str]:
-    """Return the first and the worst violation of each kind, as the check reports them."""
     data = check.to_json()
     broken = [
         f"{name} {one['first']} (worst: {one['worst']})"

@@ -47,8 +47,6 @@ class Totals(msgspec.Struct, gc=False):
 
 
 class _Book(NamedTuple):
-    """How a service stores its balances."""
-
     # The part of their keys before the slash
     kind: str
     read: Callable[[Any], Balance]
@@ -159,8 +157,6 @@ _BANK_SAGAS: Final[Mapping[str, type[_Input]]] = {
 
 
 class Bought(msgspec.Struct, gc=False):
-    """One committed order, and its returns."""
-
     customer: str
     amount_minor: int
     units: int

@@ -80,7 +80,6 @@ def check_liveness(
 
 
 def gauges(notes: Iterable[Note]) -> dict[str, int]:
-    """Return the peak of every measured value."""
     highest: dict[str, int] = {}
     for note in notes:
         for name, value in note.values.items() if note.what == MEASURED else ():
@@ -203,7 +202,6 @@ def check_stores(
 
 
 def add_audit(audited: AuditReport, report: CheckReport) -> None:
-    """Report the audit's violations under the matching invariants."""
     shown = Counter(violation.check for violation in audited.examples)
     for violation in audited.examples:
         text = f"audit, {violation.check}: {violation.text}"

@@ -145,7 +145,6 @@ class VersionCheck:
             self._move(service, row, _CREDIT[CREDITS[service, row.operation]], "", "", last=True)
 
     def finish(self, purged: Collection[str]) -> None:
-        """Check the reads of every service, except those whose rows were purged."""
         for service in self._wanted:
             if service in purged:
                 self._report.left_out.append(f"dependencies at {service}: rows were purged")
@@ -209,8 +208,6 @@ class VersionCheck:
 
 
 class _Move(NamedTuple):
-    """One transition of one key."""
-
     ms: int
     # Whether it is its row's last one; that comes after the first, also in the same millisecond
     last: bool
@@ -239,7 +236,6 @@ class _Chain:
             self._versions[value].append(len(self.ms))
 
     def versions(self, value: Value) -> list[int]:
-        """Return the versions that have this value."""
         first = ABSENT if isinstance(value, str) else (0,) * len(value)
         later = self._versions.get(value, [])
         return [0, *later] if value == first else later

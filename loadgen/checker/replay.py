@@ -41,7 +41,6 @@ NO_STATES: Final[Mapping[str, StateBefore]] = {}
 
 
 def read_state_before(data_dir: Path, app: App, rows_max: int) -> dict[str, StateBefore]:
-    """Return the state of each service that has between 1 and `rows_max` ledger rows."""
     found: dict[str, StateBefore] = {}
     for name, service in app.by_service.items():
         with closing(service.reader(place_at(data_dir).read_service(name))) as reader:
@@ -145,7 +144,6 @@ def _replay(
 
 
 def _transitions(row: LedgerRow, before: str) -> list[_Transition]:
-    """Return the transitions of a row since it was in the state `before`."""
     # These states change nothing
     if row.state in ("ASKED", "REFUSED", before) or not isinstance(row.request, dict):
         return []

@@ -86,7 +86,6 @@ class CheckReport(msgspec.Struct):
 
     @property
     def worst(self) -> Violation | None:
-        """Return the worst violation of the most severe broken invariant."""
         if not self.findings:
             return None
         return self.findings[min(self.findings, key=_SEVERITY.__getitem__)].worst
@@ -94,7 +93,6 @@ class CheckReport(msgspec.Struct):
     def add(
         self, invariant: Invariant, about: str, text: str, *, weight: int = 1, times: int = 1
     ) -> None:
-        """Add a violation that stands for `times` of its kind."""
         found = self.findings.get(invariant)
         violation = Violation(invariant, about, text, weight)
         if found is None:
@@ -130,7 +128,6 @@ class CheckReport(msgspec.Struct):
         }
 
     def render(self) -> RenderableType:
-        """Return a summary line for a terminal, and a table of what is broken."""
         examined = ", ".join(
             f"{name.replace('_', ' ')} {count:,}" for name, count in self.counts.items()
         )

@@ -96,7 +96,6 @@ def check_lists(history: History, report: CheckReport) -> None:
 
 
 def _transaction(key: str, submits: Collection[Operation]) -> Observed:
-    """Merge the submits of one key, which are all the same transaction."""
     answered = [one for one in submits if one.outcome in _COMMITTED]
     results = {step: result for one in answered for step, result in (one.results or {}).items()}
     committed = _COMMITTED[answered[0].outcome] if answered else None

@@ -126,7 +126,6 @@ def _count(numbers: Numbers, text: str) -> int:
 
 
 def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
-    """Choose the sheet, or the separator, with which the table has a column of times."""
     found: list[_Layout] = []
     unfit: list[tuple[bool, int, str]] = []
     for table in tables:
@@ -218,7 +217,6 @@ def _below_titles(rows: Sequence[Row]) -> Sequence[Row]:
 
 
 def _may_be_title(row: Row) -> bool:
-    """Return whether a row begins with a label, or is a day alone."""
     first, *others = row.cells or [""]
     return not _is_value(first) or (is_day(first) and not "".join(others).strip())
 
@@ -230,7 +228,6 @@ def _names(row: Row) -> tuple[int, int]:
 
 
 def _best_header(rows: Sequence[Row]) -> Row:
-    """Return the column names from the rows above the values, which may be titles or units, too."""
     best = max(rows, key=_names)
     lines = [str(row.line) for row in rows if _names(row) == _names(best)]
     if len(lines) > 1 and len(best.cells) > 1:
@@ -451,7 +448,6 @@ def _count_column(columns: Sequence[_Column]) -> _Column | None:
 def _other_times(
     time: _Column, others: Sequence[_Column], *, first_counts_rows: bool
 ) -> Iterator[str]:
-    """Name another column that may hold the times."""
     taken = f"the time is taken from {time.name!r}"
     for one in others:
         if one.is_named_index:
@@ -480,7 +476,6 @@ def _coarse_times(time: _Column, *, is_counted: bool) -> Iterator[str]:
 
 
 def _other_counts(others: Sequence[_Column]) -> Iterator[str]:
-    """Name columns that may hold the counts."""
     taken = "each row is read as one arrival"
     for one in others:
         if one.plain in COUNTS and is_missing(one.cells[0]):

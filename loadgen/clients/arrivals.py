@@ -23,8 +23,6 @@ _SEED_STEP: Final = 1_000_003
 
 
 class Schedule(Protocol):
-    """When transactions arrive."""
-
     @property
     def rate_per_s(self) -> float:
         """Return the mean number of arrivals per second."""

@@ -33,8 +33,6 @@ RETRY_S_MAX = 2.0
 
 
 class Pending(Protocol):
-    """A submitted transaction."""
-
     def outcome(self, timeout_s: float | None = None) -> Outcome:
         """Return the outcome, or raise what the client raises."""
 
@@ -43,8 +41,6 @@ class Pending(Protocol):
 
 
 class Port(Protocol):
-    """The part of a client that a driver uses."""
-
     def submit(self, saga: str, data: Any, *, key: str) -> Pending:
         """Submit a transaction without waiting for its outcome."""
 
@@ -231,7 +227,6 @@ class Driver:
             self._pump()
 
     def _pause_s(self) -> float:
-        """Return the time until the next tick or the first due retry."""
         tick_s = TICK_S - (time.perf_counter_ns() - self.begin_ns) / NS % TICK_S
         with self._lock:
             due_s = self._due[0][0] - time.monotonic() if self._due else tick_s

@@ -264,7 +264,6 @@ class HistoryWriter:
         self._add(Snapshot(*_now(), began_us=began_us, sequence=sequence, answers=answers))
 
     def note(self, what: str, about: str = "", values: Mapping[str, int] | None = None) -> None:
-        """Record an event of the run, such as `healed`, or `recovered` with an actor's name."""
         self._add(Note(*_now(), what=what, about=about, values=dict(values or {})))
 
     def flush(self) -> None:
@@ -314,8 +313,6 @@ def read_history(paths: Iterable[Path]) -> History:
 
 
 class _Reading:
-    """Builds operations from the lines of one file."""
-
     def __init__(self, history: History) -> None:
         self._history = history
         self._process = ""

@@ -119,7 +119,6 @@ class Tally:
 
     @property
     def orders_per_s(self) -> float:
-        """Return the orders with an outcome per second of the measured time."""
         return self.ended_in_window / self.window_s if self.window_s > 0 else 0.0
 
     def record(self, latencies_us: array[int], second: int, *, warm: bool) -> None:
@@ -158,7 +157,6 @@ class Tally:
         return shown
 
     def take(self, other: Tally) -> None:
-        """Add the counts of another driver that ran at the same time."""
         self.orders_are |= other.orders_are
         for saga, counts in other.by_saga.items():
             self.of(saga).take(counts)
@@ -238,7 +236,6 @@ class Recorder:
         )
 
     def begin(self, times: Times) -> None:
-        """Wait for the start of the run."""
         now_ns = time.perf_counter_ns()
         self.begin_ns = self.ended_ns = now_ns if times.begin_ns is None else times.begin_ns
         self.warm_ns = self.begin_ns + int(times.warm_up_s * NS)
@@ -274,18 +271,15 @@ class Recorder:
         return max(0, at_ns - self.begin_ns) // NS
 
     def tick(self) -> bool:
-        """Return whether a new tick has begun since the last call."""
         before, self._ticks = self._ticks, (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
         return self._ticks > before
 
     def overdue(self, now_ns: int) -> list[int]:
-        """Return the transactions that have waited too long for their outcome."""
         oldest_ns = now_ns - self._patience_ns
         with self.lock:
             return [number for number, one in self.flights.items() if one.began_ns < oldest_ns]
 
     def report(self) -> None:
-        """Move the latencies into the tally, and show the progress."""
         # A tick on a full second belongs to the second that is ending
         second = self.second_at(time.perf_counter_ns() - NS // 20)
         with self.lock:
@@ -307,7 +301,6 @@ class Recorder:
 
 
 def sum_tallies(tallies: Iterable[Tally]) -> Tally:
-    """Return the sum of the tallies of drivers that ran at the same time."""
     whole = Tally(frozenset())
     for tally in tallies:
         whole.take(tally)

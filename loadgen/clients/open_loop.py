@@ -73,7 +73,6 @@ class OpenLoop:
         return [tally.second(number) for number in range(max(tally.seconds, default=-1) + 1)]
 
     def run(self) -> Tally:
-        """Place the transactions as they arrive, then wait for those in flight."""
         self._recorder.begin(self._times)
         begin_ns = self.begin_ns
         for arrivals in self._phases:

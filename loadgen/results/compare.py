@@ -15,8 +15,6 @@ IGNORED = frozenset({"data", "history"})
 
 
 class Row(NamedTuple):
-    """One value of both results."""
-
     what: str
     first: float
     second: float
@@ -28,8 +26,6 @@ class Row(NamedTuple):
 
 
 class Comparison:
-    """The values and the differing settings of two results."""
-
     def __init__(self, first: LoadResult, second: LoadResult) -> None:
         self._first, self._second = first, second
         self.rows = list(_rows(first, second))

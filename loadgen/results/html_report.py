@@ -246,7 +246,6 @@ def _steps(values: Sequence[float | None]) -> list[float]:
 
 
 def _log_scale(axes: Axes, values: Sequence[float]) -> None:
-    """Use a logarithmic y axis around the values, with plain numbers at its ticks."""
     bounds = _ticks((1, 2, 5))
     low = max((tick for tick in bounds if tick < min(values)), default=bounds[0])
     high = min((tick for tick in bounds if tick > max(values)), default=bounds[-1])
@@ -405,6 +404,5 @@ def _bars(axes: Axes, bars: Sequence[tuple[str, float, str]], label: str) -> Non
 
 
 def _label(text: str) -> str:
-    """Return a user's text as one line that leaves room for the plot."""
     line = "".join(mark if mark.isprintable() else " " for mark in text)
     return line if len(line) <= LABEL_LENGTH_MAX else f"{line[: LABEL_LENGTH_MAX - 1]}…"

@@ -168,7 +168,6 @@ class Summary:
 
     @property
     def _all_in_warm_up(self) -> bool:
-        """Return whether orders had outcomes, but none of them arrived after the warm-up."""
         outcomes, tally = self.tally.orders.outcomes, self.tally
         answered = outcomes.total() - outcomes[Answer.REJECTED]
         return answered > 0 and not tally.latencies.get_total_count() and not tally.lateness_us
@@ -357,7 +356,6 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
 def marks_of(
     usage: Usage, begin_ns: int, faults: Sequence[tuple[int, str]] = ()
 ) -> list[dict[str, Any]]:
-    """Return the injected faults (time and description), or else the observed actor deaths."""
     marks = list(faults) or [(at_ns, f"{name} gone") for at_ns, name in usage.deaths]
     return [
         {"at_s": round((at_ns - begin_ns) / NS, 3), "what": what} for at_ns, what in sorted(marks)
@@ -391,7 +389,6 @@ class _CpuTimeline:
         return share, (after.busy_s - before.busy_s) / took_s
 
     def _at(self, at_ns: int) -> _CpuTimes | None:
-        """Return the CPU times at a moment, by linear interpolation."""
         index = bisect_left(self._times, at_ns, key=lambda times: times.at_ns)
         if index < len(self._times) and self._times[index].at_ns == at_ns:
             return self._times[index]

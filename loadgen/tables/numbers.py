@@ -94,12 +94,10 @@ class Numbers:
 
 
 def is_number(text: str) -> bool:
-    """Return whether a cell is a number, with either decimal mark."""
     return bool(_readings(text))
 
 
 def _readings(text: str) -> dict[str, Decimal]:
-    """Return the number with a decimal point and with a decimal comma, by mark."""
     digits, negative = _unsigned(text)
     if len(digits) > _DIGITS_MAX:
         return {}

@@ -270,7 +270,6 @@ class Table:
     separator: str | None = None
 
     def numbers(self, form: TableFormat) -> Numbers:
-        """Return a parser for the table's numbers."""
         return Numbers(form.decimal, point=self.separator in {",", None})
 
 
@@ -318,7 +317,6 @@ def check_text(cell: str) -> str:
 
 
 def is_empty(row: Row) -> bool:
-    """Return whether a row is empty, such as those that spreadsheets write below a table."""
     return not row.problem and not any(cell.strip() for cell in row.cells)
 
 

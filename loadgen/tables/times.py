@@ -175,7 +175,6 @@ class Times:
 
 @lru_cache(4_096)
 def is_date(text: str) -> bool:
-    """Return whether a cell is a date or a time of day, in any order."""
     for order in DateOrder:
         with suppress(ValueError):
             _date_ns(text.strip(), order)
@@ -184,7 +183,6 @@ def is_date(text: str) -> bool:
 
 
 def is_day(text: str) -> bool:
-    """Return whether a cell is a date without a time of day, or with midnight."""
     text = day_of(text)
     compact = _COMPACT.fullmatch(text)
     return ":" not in text and not (compact and compact[2]) and is_date(text)
@@ -196,7 +194,6 @@ def day_of(text: str) -> str:
 
 
 def is_clock(text: str) -> bool:
-    """Return whether a cell is a time of day without a date."""
     found = _CLOCK.fullmatch(text.strip())
     return found is not None and not found[1]
 
@@ -212,7 +209,6 @@ def _from_first(found: array[int]) -> array[int]:
 
 
 def _may_be_serials(found: array[int]) -> bool:
-    """Return whether numbers are in the range of a spreadsheet's dates."""
     least, most = _SERIALS_NS
     return bool(found) and least <= found[0] and found[-1] < most
 

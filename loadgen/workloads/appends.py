@@ -39,6 +39,5 @@ class Appends:
         return Work(number, saga, f"{self.run}-append-{number}", data)
 
     def keys_in_use(self, number: int) -> list[tuple[Side, str]]:
-        """Return the lists, with their services, that the transaction may append to."""
         first = number // TRANSACTIONS_PER_KEY
         return [key_at(index, f"{self.run}-") for index in range(first, first + KEYS)]

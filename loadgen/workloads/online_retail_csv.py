@@ -71,8 +71,6 @@ _WHOLE = re.compile(r"([0-9]+)[.,]0+")
 
 
 class Skipped(StrEnum):
-    """Why a row is not part of an order that is placed."""
-
     CREDIT_NOTE = "credit_note"
     OTHER_INVOICE = "other_invoice"
     QUANTITY_NOT_POSITIVE = "quantity_not_positive"
@@ -116,7 +114,6 @@ class Trace:
     bad: list[str] = field(default_factory=list)
 
     def account(self) -> dict[str, Any]:
-        """Return the number of rows read, those left out by reason, and the first bad ones."""
         skipped = {str(reason): rows for reason, rows in self.skipped.most_common()}
         return {"read": self.rows, "skipped": skipped, "bad": self.bad}
 
@@ -199,7 +196,6 @@ class _Header:
     at: tuple[int, ...]
 
     def rows(self) -> Iterator[Row]:
-        """Yield the first readable rows below the header."""
         return (row for row in self.table.head if row.line > self.line and not row.problem)
 
 
@@ -265,8 +261,6 @@ def _with_row_names(header: _Header) -> _Header:
 
 
 class _Sorter:
-    """Sorts rows into orders, credit notes and the rest."""
-
     def __init__(self, header: _Header, form: TableFormat, *, skip_bad: bool) -> None:
         self.trace = Trace(Baskets(), [])
         self._skip_bad = skip_bad

@@ -125,8 +125,6 @@ _LINES = {OrderProfile.UNIFORM: LineRange(1, 3), OrderProfile.HOT: LineRange(1, 
 
 
 class _Catalogue(Protocol):
-    """Draws the customers and lines of orders."""
-
     def customer(self, draw: random.Random) -> tuple[str, str]:
         """Return a customer and the country."""
 
@@ -181,8 +179,6 @@ class _Even:
 
 
 class _Shop:
-    """The SKUs and customers of a shop, determined by the seed."""
-
     def __init__(self, seed: int) -> None:
         draw = random.Random(f"{seed}/shop")
         self._skus = [f"{number:05d}" for number in draw.sample(range(10_000, 95_000), SKUS)]
@@ -198,7 +194,6 @@ class _Shop:
         self._countries = draw.choices(names, [orders for _, orders in COUNTRIES], k=CUSTOMERS)
 
     def customer(self, draw: random.Random) -> tuple[str, str]:
-        """Return a customer, as often as real ones order, and the country."""
         number = bisect_right(
             self._customers, draw.random() * self._customers[-1], hi=CUSTOMERS - 1
         )

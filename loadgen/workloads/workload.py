@@ -63,8 +63,6 @@ class Feed(Protocol):
 
 
 class SourceFeed(Feed, Protocol):
-    """The feed of a source."""
-
     @property
     def skipped(self) -> int:
         """Return how many were not placed because the order that they refer to did not commit."""
@@ -168,7 +166,6 @@ class Workload:
         return self._order(number) if number < self.orders else self._return(number - self.orders)
 
     def seed_inputs(self) -> list[dict[str, Any]]:
-        """Return the inputs of the transactions that bring in this run's stock and credit."""
         stock = in_chunks(_stock_lines(self.demand.units_by_sku, self._stock_share))
         accounts = in_chunks(_account_lines(self.demand.minor_by_customer))
         return [{"stock": lines, "accounts": []} for lines in stock] + [
@@ -266,7 +263,6 @@ class OrderFeed:
             self._place_or_skip(returned, answer)
 
     def _pass_returns(self) -> None:
-        """Handle the returns between the order just taken and the next one."""
         workload = self._workload
         while self._next_return < workload.returns:
             repetition, position = divmod(self._next_return, len(workload.matched))
@@ -369,7 +365,6 @@ def _account_lines(minor_by_customer: Mapping[str, int]) -> Iterator[dict[str, A
 
 
 def in_parts(whole: int, part_max: int) -> Iterator[int]:
-    """Yield a number as parts that a line may have, which add up to it."""
     while whole > part_max:
         yield part_max
         whole -= part_max
@@ -377,7 +372,6 @@ def in_parts(whole: int, part_max: int) -> Iterator[int]:
 
 
 def in_chunks(lines: Iterator[dict[str, Any]]) -> list[list[dict[str, Any]]]:
-    """Return lines of seed data in lists of the size that one transaction takes."""
     chunks = []
     while chunk := list(islice(lines, SEED_LINES_MAX)):
         chunks.append(chunk)

@@ -177,7 +177,6 @@ _CLEAN: Final = Verdict(())
 
 
 def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
-    """Yield a service's ledger rows and lock rows, in id order."""
     rows = (Found(service, row) for row in reader.states())
     locks = [
         Found(
@@ -292,8 +291,6 @@ def states_between(earlier: State | None, now: State) -> tuple[State, ...]:
 
 
 class _Case(NamedTuple):
-    """One step at one service, with the state of its row."""
-
     step: str
     service: str
     role: Role
@@ -364,7 +361,6 @@ def _is_superseded(found: Found, plan: Plan | None, execution: int) -> bool:
 def _check_definition(
     transaction: str, plan: Plan | None, rows: Sequence[Found], own: Sequence[Found]
 ) -> Iterator[Violation]:
-    """Find steps with two rows, rows of no planned step, and rows of the wrong kind of service."""
     locked = {(service, row.step) for service, row in rows if row.state == LOCKED}
     for service, row in rows:
         if row.state != LOCKED and (service, row.step) in locked:

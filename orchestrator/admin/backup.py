@@ -271,7 +271,6 @@ def copy_deployment(
 
 
 def own_tables_of(app: App) -> list[str]:
-    """Describe the app's own tables, which no copy or backup contains."""
     return [f"the tables of SqlService {one.name!r}" for one in app.services if one.has_own_tables]
 
 
@@ -421,7 +420,6 @@ def unfinished_backups(folder: Path) -> list[Path]:
 
 
 def _sync(draft: Path) -> None:
-    """Make all files of a directory durable, and their names."""
     for folder, _, names in os.walk(draft):
         for name in names:
             path = Path(folder, name)

@@ -91,7 +91,6 @@ def observe(
 
 
 def advise(observed: Observed) -> list[Advice]:
-    """Return all problems, the worst first."""
     found = [advice for rule in RULES for advice in rule(observed)]
     return sorted(found, key=lambda advice: list(Severity).index(advice.severity))
 
@@ -292,7 +291,6 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
 
 
 def lock_waits(observed: Observed) -> Iterator[Advice]:
-    """Report each service's longest lock wait, if it is unusually long."""
     longest = {one.service: one for one in reversed(lock_waiters(observed.actors))}
     for _, one in sorted(longest.items()):
         if observed.now_ms - one.since_ms >= LOCK_WAIT_MS_MAX:
@@ -405,7 +403,6 @@ def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
 
 
 def _log_role(actor: Mapping[str, Any]) -> str:
-    """Return the prefix of an actor's log file names."""
     return str(actor["name"]).removeprefix(SERVICE_ACTOR_PREFIX)
 
 

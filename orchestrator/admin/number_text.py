@@ -17,14 +17,12 @@ _SHORTENED_FROM = 10_000
 
 
 def plain_number(value: float, digits: int = 4) -> str:
-    """Format a number such as 1,234,567 or 0.00025, keeping at least `digits` digits."""
     if not math.isfinite(value) or abs(value) >= 10**digits:
         return f"{value:,.0f}"
     return format(Decimal(f"{value:.{digits}g}"), ",f")
 
 
 def short_number(value: float) -> str:
-    """Format a number for a narrow axis, such as 2,500, 300k or 1.25M."""
     if abs(value) < _SHORTENED_FROM:
         return plain_number(value)
     unit, prefix = next(one for one in _PREFIXES if abs(value) >= one[0])
@@ -67,7 +65,6 @@ def format_duration(duration_ms: float) -> str:
 
 
 def age(at_ms: int, now_ms: int) -> str:
-    """Describe a time relative to now, such as "5 s ago" or "in 2h05m"."""
     distance_ms = abs(now_ms - at_ms)
     if distance_ms < _SECOND_MS:
         return "just now"

@@ -250,7 +250,6 @@ class Operator:
         return changed
 
     def _reload_pauses(self, shard: str) -> None:
-        """Make a shard reload the pauses, waiting for it if it is restarting."""
         until_s = time.monotonic() + self._timeout_s
         while True:
             try:

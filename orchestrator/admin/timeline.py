@@ -296,7 +296,6 @@ def join_timeline(
 
 
 def with_lock_waits(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
-    """Add the transaction's own lock waits, followed by the longest waits that it causes."""
     waiters = [] if view.ended_ms else lock_waiters(statuses)
     own = [one for one in waiters if one.transaction == view.transaction]
     caused = [one for one in waiters if one.holder == view.transaction]
@@ -556,7 +555,6 @@ def _plain(payload: bytes) -> Any:
 
 
 def _json(value: Any) -> Any:
-    """Replace bytes, which JSON cannot hold."""
     if isinstance(value, bytes):
         return f"{len(value)} bytes"
     if isinstance(value, dict):

@@ -67,7 +67,6 @@ def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
 
 
 def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[str]:
-    """Describe the longest lock waits, below a line that counts all of them."""
     waiters = lock_waiters(statuses)
     if not waiters:
         return []

@@ -183,7 +183,6 @@ def _fewest_rw(cycle: list[str], edges: Edges) -> list[str]:
 
 
 def _path(edges: Edges, start: str, end: str) -> list[str] | None:
-    """Return the shortest path without rw."""
     came: dict[str, str] = {start: ""}
     waiting = deque([start])
     while waiting:
@@ -216,7 +215,6 @@ def _classified(cycle: list[str], edges: Edges, by_name: Mapping[str, Transactio
 
 
 def _lost_update(members: list[Transaction]) -> bool:
-    """Return whether two transactions read the same version of a key and both wrote the key."""
     if len(members) != 2:  # noqa: PLR2004 - it takes two
         return False
     one, other = (

@@ -250,7 +250,6 @@ class Observed(NamedTuple):
 
 
 def operations_of(data: Mapping[str, Any], results: Mapping[str, Any]) -> list[Append | Read]:
-    """Combine a transaction's input with its `Outcome.results`, which may be empty or partial."""
     lists = {step: iter(result["lists"]) for step, result in results.items()}
     found: list[Append | Read] = []
     for operation in sorted(data["operations"], key=lambda operation: operation["round"]):

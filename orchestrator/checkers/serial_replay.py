@@ -128,8 +128,6 @@ class _StopError(Exception):
 
 @dataclass(slots=True)
 class _Logged:
-    """A transaction by its records and rows."""
-
     begun: Begun
     flow_records: list[Staged | Woken | Signalled] = field(default_factory=list)
     decided: Decided | None = None
@@ -455,7 +453,6 @@ class _Attempt:
         return self.choices[-1][0]
 
     def _call(self, call: _Call) -> StepAnswer:
-        """Run a step, and end the attempt if that settles whether it matches."""
         answer, decided = self._run_handlers(call), self._decided
         if not self._commits:
             if call.step == decided.step and answer.code:
@@ -524,7 +521,6 @@ class _EndError(Exception):
 
 
 def _decisions(records: Iterable[StoredRecord]) -> Iterator[tuple[int, _Logged]]:
-    """Yield each transaction with the sequence of its decision, in that order."""
     undecided: dict[str, _Logged] = {}
     for number, stored in enumerate(records):
         record = stored.record

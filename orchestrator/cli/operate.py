@@ -67,8 +67,6 @@ PausedService = Annotated[
 
 
 def _bulk_command(name: str, about: str) -> Callable[..., None]:
-    """Build `retry` or `cancel`, which take the same arguments."""
-
     def command(
         ids: Annotated[
             list[str] | None,

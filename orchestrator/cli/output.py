@@ -65,7 +65,6 @@ def console() -> Console:
 
 
 def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
-    """Print `data` as JSON, or `text` (any rich renderable) without interpreting markup."""
     if as_json:
         typer.echo(json.dumps(data))
     else:
@@ -93,7 +92,6 @@ def complete_commands(text: str) -> str:
 
 @contextmanager
 def report_errors(*, as_json: bool) -> Iterator[None]:
-    """Print a raytx error on stderr, as text or JSON, and exit with the matching code."""
     try:
         yield
     except RaytxError as error:
@@ -107,7 +105,6 @@ def report_errors(*, as_json: bool) -> Iterator[None]:
 
 @contextmanager
 def progress_messages() -> Iterator[Callable[[str], None]]:
-    """Show messages beside a spinner on stderr, or as plain lines if it is not a terminal."""
     err = Console(emoji=False, stderr=True, highlight=False)
     if not err.is_terminal:
         yield lambda text: err.print(f"raytx: {text}", markup=False, soft_wrap=True)
@@ -118,7 +115,6 @@ def progress_messages() -> Iterator[Callable[[str], None]]:
 
 @contextmanager
 def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
-    """Show a progress bar (stage, done, total) on stderr, if it is a terminal."""
     err = Console(emoji=False, stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:

@@ -125,7 +125,6 @@ def prove(
 
 
 def _run(plan: Plan) -> Results:
-    """Run the plan, and show its progress on stderr."""
     from raytx.orchestrator.testing.run_all import progress_line, run_all  # noqa: PLC0415
 
     err = Console(emoji=False, stderr=True)

@@ -222,7 +222,6 @@ def _raised_by(one: Traceback) -> str:
 
 
 def _statuses(place: Place) -> list[dict[str, Any]]:
-    """Return the actors' statuses, or none if the deployment is not running."""
     from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
     if not place.running():
@@ -256,7 +255,6 @@ def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
 
 
 def _clock(at_ms: int, began_ms: int) -> str:
-    """Return the time of day, with the date if it differs from the heading's."""
     day, _, clock = iso(at_ms).partition("T")
     return clock if day == iso(began_ms).partition("T")[0] else iso(at_ms)
 

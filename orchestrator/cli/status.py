@@ -197,7 +197,6 @@ def tables(metrics_of: dict[str, Any]) -> RenderableType:
 
 
 def _prometheus_text(deployment: Deployment) -> str:
-    """Return the samples from Ray's agents, falling back to the actors' own metrics."""
     scraped = of_deployment(deployment.scrape(), deployment.namespace)
     if has_samples(scraped):
         return scraped

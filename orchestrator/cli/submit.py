@@ -322,8 +322,6 @@ def _unreadable(file: Path, error: Exception) -> DefiniteError:
 
 
 class Submission(NamedTuple):
-    """One transaction to submit, and the line where it begins."""
-
     line: int
     saga: str
     input: dict[str, Any]
@@ -468,7 +466,6 @@ def _at(value: Any, path: list[int | str]) -> Any:
 
 @cache
 def _names(model: type[BaseModel]) -> set[str]:
-    """Return every name that an input may use for the members of a model, aliases included."""
     names = set()
     for name, field in model.model_fields.items():
         alias = field.validation_alias or field.alias
@@ -531,7 +528,6 @@ def _invalid_input(problem: str) -> DefiniteError:
 
 
 def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:
-    """Add a flow's value, and a commit or rollback that is still under way, to the message."""
     notes = [outcome["message"]]
     if outcome.get("value") is not None:
         notes.append(f"value {clipped(json.dumps(outcome['value'], ensure_ascii=False))}")

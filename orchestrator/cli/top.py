@@ -324,7 +324,6 @@ def _totals_text(totals: Mapping[str, Any]) -> RenderableType:
 
 
 def _latency(service: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the latency of a service's prepares, or of its performs if it has no prepares."""
     phase = "finish" if service["prepare_p50_ms"] is None else "prepare"
     return {name: service[f"{phase}_{name}"] for name in ("p50_ms", "p99_ms")}
 

@@ -131,7 +131,6 @@ def _state(one: TransactionSummary) -> Text:
 
 
 def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
-    """Return the code and service/step of the abort and of every parked step."""
     reasons = [(one.code, f"{one.service}/{one.step}" if one.service else "")] if one.code else []
     return reasons + [
         (parked.code, f"{parked.service}/{parked.step}".strip("/")) for parked in one.parked_steps

@@ -107,8 +107,6 @@ PrivateKey = Annotated[
 
 
 class WebServer(NamedTuple):
-    """A listening socket, and its TLS files if it has any."""
-
     host: str
     listener: socket.socket
     certificate: Path | None = None
@@ -304,7 +302,6 @@ def _token(file: Path | None, host: str) -> str | None:
 
 
 def _secret(option: str, file: Path | None, variable: str) -> str | None:
-    """The secret from a file or, without one, from an environment variable."""
     if file is None:
         return os.environ.get(variable, "").strip() or None
     try:

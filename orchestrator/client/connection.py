@@ -412,7 +412,6 @@ class Connection:
         return others
 
     def _admit(self) -> None:
-        """Send the queued submits that have room, fail the expired ones, and set the next timer."""
         now_s = self._now_s()
         room = self._waiting_max - (len(self._handles) - len(self._admission))
         if admitted := self._admission.take(room, now_s):

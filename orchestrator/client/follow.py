@@ -201,7 +201,6 @@ class Follower:
             handle.leave_to_parent(error)
 
     def _register(self, handle: Pending[Any], callback: Callable[..., None], *args: Any) -> None:
-        """Schedule the work for a handle, or fail the handle if the connection is closed."""
         with self._lock:
             if not self._failure:
                 self._open[handle] = None

@@ -251,7 +251,6 @@ class Pending(Generic[T]):
                 self._callbacks.remove(callback)
 
     def _result(self, timeout_s: float | None, what: str) -> T:
-        """Wait in a thread, and return the value or raise the error."""
         if not self._done:
             event = threading.Event()
             self.add_done_callback(wake := lambda _: event.set())
@@ -264,7 +263,6 @@ class Pending(Generic[T]):
         return self._get()
 
     def _arrive(self) -> Generator[Any, None, T]:
-        """Wait on an event loop, and return the value or raise the error."""
         if not self._done:
             loop = asyncio.get_running_loop()
             future: asyncio.Future[None] = loop.create_future()

@@ -129,7 +129,6 @@ def _importable(module: ModuleType) -> str:
 
 
 def _name_of(main: ModuleType) -> str | None:
-    """Return the name under which other processes can import the running script."""
     # Started by `python -m`
     if main.__spec__ is not None:
         return main.__spec__.name.removesuffix(".__main__")

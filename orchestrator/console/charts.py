@@ -248,7 +248,6 @@ def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> B
 
 
 def axis_end(value: float) -> float:
-    """Round up to 1, 2, 4, 5, 8 or 10 times a power of ten."""
     if value <= 0:
         return 1.0
     power: float = 10.0 ** math.floor(math.log10(value))

@@ -203,7 +203,6 @@ def _schema_of(model: type[BaseModel]) -> Schema:
 
 
 def _options(part: Schema, schema: Schema) -> list[Schema]:
-    """Return the alternatives of a part of a schema, with references resolved."""
     if "$ref" in part:
         return [schema["$defs"][part["$ref"].rpartition("/")[2]]]
     alternatives = part.get("anyOf") or part.get("oneOf")
@@ -253,7 +252,6 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
 
 
 def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
-    """Return a document with the schema's shape, for the operator to fill in."""
     if "default" in part:
         return part["default"]
     option = _options(part, schema)[0]

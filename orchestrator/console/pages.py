@@ -85,7 +85,6 @@ class Site:
         return time.time_ns() // 1_000_000
 
     def zone_name(self, request: Request) -> str:
-        """Return the browser's time zone, or UTC if it is missing or unknown."""
         return str(getattr(zone_of(request.cookies.get(ZONE_COOKIE, "")), "key", "UTC"))
 
     def render(
@@ -369,7 +368,6 @@ class FirstSeen:
         self._lock = threading.Lock()
 
     def dated(self, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
-        """Add times to the current alerts, sort the worst first, and forget all others."""
         found = list(alerts)
         with self._lock:
             self._first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
@@ -430,7 +428,6 @@ def _began_ms(rule: str, what: str, observed: Observed) -> int:
 
 
 def code_marked(text: str) -> Markup:
-    """Capitalise a sentence and render text between backticks as code."""
     parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if index % 2 else part
@@ -466,6 +463,5 @@ def _templates() -> Environment:
 
 
 def remedy_of(code: str) -> str:
-    """Return the remedy for one of raytx's error codes, or "" for an app's code."""
     entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
     return f"{entry.remedy}." if entry else ""

@@ -65,8 +65,6 @@ class Brief(NamedTuple):
 
 
 class Deployed(NamedTuple):
-    """The app's sagas with their versions, and its services."""
-
     sagas: dict[str, list[int]]
     services: list[str]
 
@@ -119,11 +117,9 @@ class Queries:
             return [_redacted(one) for one in log.find(query)]
 
     def actions_for(self, filters: Filters) -> list[str]:
-        """Return the bulk actions that apply to at least one matching transaction."""
         return [name for name in BULK_ACTIONS if self.matching(name, filters, limit=1)]
 
     def matching(self, action: str, filters: Filters, limit: int) -> list[str]:
-        """Return the ids of the newest matching transactions to which an action applies."""
         if filters.state in ("", "open"):
             filters = filters._replace(state=BULK_ACTIONS[action])
         elif filters.state in STATES and filters.state not in ACTION_STATES[action]:
@@ -264,7 +260,6 @@ class Filters(NamedTuple):
         )
 
     def address(self, after: str) -> str:
-        """Return the query string of the page that starts after a transaction."""
         values = self._replace(after=after)._asdict()
         if values["limit"] == LIMIT_DEFAULT:
             del values["limit"]

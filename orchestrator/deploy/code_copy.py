@@ -122,7 +122,6 @@ def pack_code(data_dir: Path, code: DeployedCode) -> bytes:
 
 
 def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
-    """Return the entries that actors put at the beginning of their import path."""
     return [str(data_dir / FOLDER / code.digest / entry) for entry in code.entries]
 
 
@@ -313,7 +312,6 @@ def _is_package(folder: Path) -> bool:
 
 
 def _is_foreign(folder: Path) -> bool:
-    """Return whether a folder is a cache, repository, virtual environment or data directory."""
     return (
         folder.name.startswith((".", "__pycache__"))
         or folder.name in _NOT_OURS

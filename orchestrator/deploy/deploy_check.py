@@ -412,7 +412,6 @@ class _Replay:
                 raise self._refusal(f"step {step.name!r} was added")
 
     def _check_held(self, service: str, row: Row) -> None:
-        """Its commit or rollback will read the stored request and result."""
         operation = operation_of(self._app, service, row.operation)
         what = f"request of step {row.step!r}"
         self._read(what, _NEW_OPERATION, operation.read_stored_request, row.request)
@@ -621,7 +620,6 @@ def _as_reported(result: bytes) -> bytes:
 
 
 def _differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the path and the new value of every field that differs."""
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         old, new = dict(enumerate(old)), dict(enumerate(new))
     if isinstance(old, dict) and isinstance(new, dict):
@@ -662,7 +660,6 @@ def stored_definitions(place: Place) -> Definitions | None:
 
 
 def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
-    """Return whether both are known, and come from the same code."""
     if before is None or new is None:
         return False
     if before.source is None:
@@ -728,7 +725,6 @@ def _source_digest(app: App, app_path: str) -> str:
 
 
 def _package_of(module: ModuleType) -> Path:
-    """Return the folder of a module's top-level package, or its file if it is in none."""
     path = Path(str(module.__file__))
     for _ in range(module.__name__.count(".") + hasattr(module, "__path__")):
         if (path.parent / "__init__.py").is_file():

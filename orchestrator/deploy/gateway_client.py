@@ -205,7 +205,6 @@ class GatewayTransport:
 
 
 def silence_of(record: DeploymentRecord, name: str) -> str:
-    """Describe a gateway that does not answer, with the remedy on a cluster."""
     if not record.on_cluster:
         return f"{name} does not answer"
     return (

@@ -70,7 +70,6 @@ def actor_names(record: DeploymentRecord) -> list[str]:
 
 
 def unreachable(name: str, why: str) -> dict[str, Any]:
-    """Return the status of an actor that does not answer."""
     role = "orchestrator" if name.startswith("shard-") else name.removeprefix("service-")
     return {
         "role": role,

@@ -73,7 +73,6 @@ def health_checks(settings: Mapping[str, Any]) -> Finding:
 
 
 def fault_tolerance(settings: Mapping[str, Any]) -> Finding:
-    """Check whether actors on other nodes outlive the head."""
     if settings["gcs_storage"] != "memory":
         return Finding("GCS fault tolerance", Health.OK, str(settings["gcs_storage"]))
     return Finding(

@@ -335,12 +335,10 @@ class Machine:
         return file_system_of(self.data)
 
     def free_bytes(self) -> int:
-        """Return the space that this user can fill on the data directory's disk."""
         found = os.statvfs(self.place)
         return found.f_bavail * found.f_frsize
 
     def fsync_ms(self) -> list[float]:
-        """Return the sorted durations of some small appends with fsync."""
         taken = []
         with self._scratch() as file:
             for _ in range(FSYNCS):
@@ -376,7 +374,6 @@ class Machine:
         return self.data.is_dir() or not self.data.exists()
 
     def readable_by_others(self) -> list[str]:
-        """Return at most ten of its files that other users may read or write."""
         if not self.data.is_dir():
             return []
         found = (
@@ -385,7 +382,6 @@ class Machine:
         return [str(path.relative_to(self.data)) for path in islice(found, 10)]
 
     def not_mine(self) -> list[str]:
-        """Return at most ten of its files that belong to another user."""
         if not self.data.is_dir():
             return []
         found = (

@@ -130,7 +130,6 @@ class BatchingClient(Generic[Op, Result]):
 
     @property
     def outstanding(self) -> int:
-        """How many operations are queued, or sent and not answered."""
         return len(self._outstanding)
 
     @property
@@ -152,7 +151,6 @@ class BatchingClient(Generic[Op, Result]):
         self._pump()
 
     def resend(self, keys: Iterable[Hashable]) -> None:
-        """Resend outstanding operations that the server asked to retry."""
         operations = [self._outstanding[key] for key in keys if key in self._outstanding]
         if operations:
             self.send(operations)
@@ -429,7 +427,6 @@ class BatchingServer(Generic[Result]):
             _release(waiter)
 
     def _portion(self, peer: _Peer[Result]) -> list[Result]:
-        """Take the results that are ready, as far as they fit into an answer."""
         count = count_that_fits(peer.ready, self._size, BATCH_BYTES_MAX) if peer.ready else 0
         portion, peer.ready = peer.ready[:count], peer.ready[count:]
         peer.sent += count

@@ -222,7 +222,6 @@ class Signer:
 
 
 def is_http_url(url: str) -> bool:
-    """Whether a URL has the scheme http or https, a host, and no invalid port."""
     try:
         parts = urlsplit(url if url.isprintable() else "")
         return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
@@ -231,7 +230,6 @@ def is_http_url(url: str) -> bool:
 
 
 def is_local_host(host: str) -> bool:
-    """Whether a URL's host is this machine."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -66,8 +66,6 @@ class RayPort:
 
 
 class RayTransport:
-    """Makes ports that use Ray only."""
-
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
 

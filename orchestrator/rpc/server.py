@@ -98,7 +98,6 @@ class Endpoint:
         return encode(Address(self.incarnation, self.token, host=name, port=port))
 
     async def close(self) -> None:
-        """Stop listening and end all connections, new ones included."""
         self.closed = True
         for listening in list(self._servers.values()):
             with contextlib.suppress(OSError):

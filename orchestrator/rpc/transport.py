@@ -88,7 +88,6 @@ class RemoteLog:
         return _TAKE.decode(await self._take.call(encode(request)))
 
     async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
-        """Return the transactions with these keys or ids, as far as the log has them."""
         return _STORED.decode(await self._load.call(encode(LoadRequest(keys, transactions))))
 
     async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
@@ -97,11 +96,9 @@ class RemoteLog:
         return _STORED_OR_ID.decode(await self._load.call(encode(request)))
 
     async def due(self, request: DueRequest) -> list[DueSleeper]:
-        """Return the sleepers to wake."""
         return _DUE.decode(await self._due.call(encode(request)))
 
     async def pauses(self, payload: bytes = b"") -> Pauses:
-        """Return what operators have paused."""
         return _PAUSES.decode(await self._pauses.call(payload))
 
     async def waiting_for(self) -> str:

@@ -59,15 +59,12 @@ class Process:
         return port_maker(deployment, transport, refused)
 
     def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
-        """Write this process's events to its file and to stderr."""
         configure_logging(role, place_at(data).path, level)
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
-        """Start the thread that writes the actor's database."""
         return Writer(name, failed)
 
     def make_watchdog(self, stuck_after_ms: int) -> Watchdog:
-        """Make the watchdog, which exits the process when the actor is stuck."""
         return Watchdog(stuck_after_ms)
 
     def start_serving(self) -> None:
@@ -111,7 +108,6 @@ class Actor:
     def _status(
         self, role: str, *, epoch: int, restarts: int, detail: Any = None, **more: Any
     ) -> bytes:
-        """Encode the status fields that all actors report, and `more`."""
         return msgspec.msgpack.encode(
             {
                 "role": role,
@@ -131,7 +127,6 @@ class Actor:
         raise NotImplementedError
 
     def _start_serving(self) -> None:
-        """Answer the calls that wait, and begin to export metrics."""
         self._process.start_serving()
         self._state, self._detail = "serving", ""
         self._opened.set()

@@ -101,7 +101,6 @@ def _held(shape: Shape, models: list[str], key: str) -> list[str] | None:
 
 
 def _add(shape: Shape, schema: dict[str, Any]) -> None:
-    """Add the objects of a JSON schema, each once."""
     waiting: list[tuple[str, Mapping[str, Any]]] = [(_ROOT, {"properties": {_ROOT: schema}})]
     seen: set[int] = set()
     while waiting:

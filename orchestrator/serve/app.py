@@ -189,8 +189,6 @@ def ray_serve_app(
 
 
 class _Wait(NamedTuple):
-    """How a request waits for its transaction."""
-
     seconds: float
     # Finds the transaction in the log
     find: Find
@@ -487,7 +485,6 @@ def _input_of(saga: Saga, body: bytes) -> Any:
 
 
 def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
-    """Add the offending header or field to the error of a refused submit."""
     if error.code == ErrorCode.INVALID_KEY:
         return RequestError(HTTPStatus.BAD_REQUEST, error.code, error.message, KEY_HEADER)
     if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
@@ -527,7 +524,6 @@ def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | No
 
 
 def _identity_of(request: Request, *allowed: Collection[str]) -> dict[str, str]:
-    """The transaction's id from the path, or else its key from the query string."""
     if "transaction" in request.path_params:
         return {"transaction": request.path_params["transaction"]}
     return {"key": key_in_url(request, *allowed)}

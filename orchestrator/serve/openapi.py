@@ -350,7 +350,6 @@ def _servers(request: Request) -> Json:
 def _model_schemas(
     inputs: Iterable[type[BaseModel]], outputs: Iterable[type[BaseModel]]
 ) -> tuple[Schemas, Json]:
-    """The schema of each model, and those that they refer to by name."""
     # A type of the user's may have no schema: then anything is described as allowed
     found: Schemas = {(model, _IN): {} for model in inputs}
     found |= {(model, _OUT): {} for model in outputs}

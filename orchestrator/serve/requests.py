@@ -77,7 +77,6 @@ def key_in_url(request: Request, allowed: Collection[str] = _CANCEL_PARAMETERS) 
 
 
 def wait_of(request: Request, default_s: float) -> float:
-    """How many seconds to wait for the outcome, from `?wait=` or the header `Prefer`."""
     given = request.query_params.get("wait")
     if given is not None:
         return min(_whole_number("wait", given), WAIT_S_MAX)
@@ -93,7 +92,6 @@ def deadline_of(request: Request) -> int | None:
 
 
 def wants_applied(request: Request) -> bool:
-    """Whether `?until=applied` extends the wait until every service has applied the outcome."""
     given = request.query_params.get("until", "outcome")
     if given not in ("outcome", "applied"):
         raise _invalid_parameter("until", "must be outcome or applied")
@@ -111,7 +109,6 @@ def item_of(request: Request) -> str:
 
 
 async def object_of(request: Request) -> dict[str, Any]:
-    """The JSON object in the body."""
     body = await body_of(request)
     found = (
         await asyncio.to_thread(json_of, body) if len(body) > INLINE_BYTES_MAX else json_of(body)
@@ -122,7 +119,6 @@ async def object_of(request: Request) -> dict[str, Any]:
 
 
 def queries_of(document: dict[str, Any]) -> dict[str, tuple[str, str, Any]]:
-    """Service, name and request of each query in the body of a snapshot."""
     queries = document.get("queries")
     if document.keys() != {"queries"} or not isinstance(queries, dict):
         raise _invalid_body("queries", 'write {"queries": {"NAME": QUERY, ...}}')
@@ -142,7 +138,6 @@ def queries_of(document: dict[str, Any]) -> dict[str, tuple[str, str, Any]]:
 
 
 async def body_of(request: Request) -> bytes:
-    """The body of a request that declares it as JSON, decompressed if it is gzip."""
     _check_type(request)
     is_gzip = _is_gzip(request)
     try:

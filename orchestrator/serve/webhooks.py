@@ -114,7 +114,6 @@ class Webhooks:
 
     @property
     def sockets_max(self) -> int:
-        """The number of connections that deliveries may have open at once."""
         sagas = {saga.name for saga in self._client.deployment.app.sagas}
         return SENDING_MAX * len(sagas if ALL_SAGAS in self._receivers else self._receivers)
 
@@ -234,7 +233,6 @@ class Webhooks:
             self._waiting[found.transaction] = _Delivery(found.saga, task)
 
     async def _send(self, receiver: _Receiver, found: TransactionSummary) -> None:
-        """Send one outcome until it is accepted."""
         attempt, problem = 0, "not sent"
         while problem:
             attempt += 1

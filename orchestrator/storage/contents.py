@@ -72,7 +72,6 @@ _META: Final = (
 
 
 def chunks_of(kind: str, snapshot: Snapshot) -> Iterator[tuple[Table, list[Columns]]]:
-    """All rows of a store, in chunks."""
     for table in _LOG if kind == LOG_KIND else _SERVICE:
         rows = snapshot.stream(
             f"SELECT {table.columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"
@@ -82,7 +81,6 @@ def chunks_of(kind: str, snapshot: Snapshot) -> Iterator[tuple[Table, list[Colum
 
 
 def meta_of(snapshot: Snapshot) -> dict[str, Any]:
-    """The named values that belong to the content of a store."""
     return {name: snapshot.meta[name] for name in _META if name in snapshot.meta}
 
 

@@ -154,7 +154,6 @@ def flow_rows(sql: Sql, transactions: Sequence[str]) -> list[tuple[int, bytes]]:
 
 
 def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
-    """The sequences of these transactions' records other than Begun, Decided and Ended."""
     queries = ("SELECT sequence FROM parkings", "SELECT sequence FROM flow_records")
     return [row[0] for one in queries for row in sql.rows_in(f"{one} WHERE txn IN", transactions)]
 
@@ -167,19 +166,16 @@ def load_wait(sql: Sql, sleeper: str) -> FlowWait | None:
 
 
 def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
-    """The number of sleepers by saga and version."""
     rows = sql.rows("SELECT saga, version, COUNT(*) FROM sleepers GROUP BY saga, version")
     return {(saga, version): count for saga, version, count in sorted(rows)}
 
 
 def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
-    """Those of the ids whose flows are asleep and not cancelled."""
     query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"  # noqa: S608 - constant
     return [txn for (txn,) in sql.rows_in(query, transactions)]
 
 
 def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:
-    """The ids of the oldest sleepers of one version."""
     query = "SELECT txn FROM sleepers WHERE saga = ? AND version = ? ORDER BY txn LIMIT ?"
     return [txn for (txn,) in sql.rows(query, (saga, version, limit))]
 
@@ -191,7 +187,6 @@ def as_decided(data: bytes) -> Decided:
 
 
 def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
-    """The latest Parked record of each step that is still parked."""
     parked: dict[str, Parked] = {}
     for _, data in parking_rows(sql, transaction):
         record = decode_record(data).record
@@ -205,7 +200,6 @@ def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
 
 
 def load_waits(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Parked]]:
-    """By open transaction, the latest record of each step that waits on `NotYet`."""
     return _waits_in(_parked_records(sql, transactions))
 
 
@@ -255,7 +249,6 @@ def load_resolved(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Resol
 
 
 def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:
-    """Map the idempotency keys that the log knows to their transactions."""
     rows = sql.rows_in(
         "SELECT r.data FROM keys k JOIN records r ON r.sequence = k.begun_sequence "
         "WHERE k.digest IN",

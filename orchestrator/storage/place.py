@@ -183,7 +183,6 @@ def of_copy(record: DeploymentRecord) -> DeploymentRecord:
 
 
 def starting_again(record: DeploymentRecord) -> DeploymentRecord:
-    """The record of a deployment that is about to start again in the same process."""
     return msgspec.structs.replace(stopped(record), state="starting")
 
 
@@ -288,7 +287,6 @@ class Place(ABC):
         """Store a packed copy of the app's code for other machines."""
 
     def code_archive(self, digest: str) -> bytes | None:  # noqa: ARG002 - for shared places
-        """The packed copy of an app's code that another machine has stored here."""
         return None
 
     def losses(self) -> list[Loss]:
@@ -300,7 +298,6 @@ class Place(ABC):
         return []
 
     def without_reserve(self, services: Iterable[str]) -> list[str]:  # noqa: ARG002 - for engines that reserve space
-        """The stores that have used up their reserved space."""
         return []
 
     def prepare(self) -> None:
@@ -441,7 +438,6 @@ def _bad_directory(path: Path, reason: str) -> DefiniteError:
 
 @contextlib.contextmanager
 def directory_errors(path: Path) -> Any:
-    """Report an error of the operating system as one that names the directory."""
     try:
         yield
     except OSError as error:

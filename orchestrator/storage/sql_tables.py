@@ -53,7 +53,6 @@ _HELD = (
 
 
 def scan_state(sql: Sql, prefix: str, after: str | None, limit: int) -> list[Columns]:
-    """`ServiceTables.scan`, also for a snapshot."""
     start, end = key_range(prefix, after)
     below, bounds = ("", [start]) if end is None else ("AND key < ? ", [start, end])
     return sql.rows(
@@ -63,7 +62,6 @@ def scan_state(sql: Sql, prefix: str, after: str | None, limit: int) -> list[Col
 
 
 def load_lock_rows(sql: Sql, transactions: Sequence[str] | None = None) -> list[Columns]:
-    """`ServiceTables.lock_rows`, also for a snapshot."""
     query = f"SELECT {LOCK_COLUMNS} FROM {sql.prefix}locks"
     if transactions is None:
         return sql.rows(f"{query} ORDER BY txn, step")

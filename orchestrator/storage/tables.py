@@ -83,7 +83,6 @@ class SupersededError(Exception):
 
 
 def service_kind(service: str) -> str:
-    """The kind of a service's store, which is checked when it is opened."""
     return f"service/{service}"
 
 

@@ -81,7 +81,6 @@ class Writer:
         return await future
 
     def call_on_loop(self, function: Callable[[], None]) -> None:
-        """Call a function on the loop, from any thread."""
         self._loop.call_soon_threadsafe(function)
 
     def close(self) -> None:

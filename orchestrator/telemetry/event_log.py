@@ -313,7 +313,6 @@ class _Event(msgspec.Struct):
 
 
 def newest_tracebacks(logs: Path, transaction: str, began_ms: int) -> list[Traceback]:
-    """Return the newest traceback of each step, skipping files older than `began_ms`."""
     newest: dict[str, Traceback] = {}
     for one in _tracebacks(logs, transaction, began_ms):
         newest[one.step] = max(one, newest.get(one.step, one), key=lambda found: found.at_ms)
@@ -345,7 +344,6 @@ def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:
 
 
 def _file_ends(logs: Path, began_ms: int) -> Iterator[bytes]:
-    """Yield the end of each file written since `began_ms`, the newest first."""
     files = []
     for path in logs.glob("*.jsonl"):
         try:

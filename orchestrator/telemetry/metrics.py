@@ -115,12 +115,10 @@ class MetricsWindow:
         return max(spans) / 1_000 if spans else None
 
     def total(self, name: str, **labels: str) -> float | None:
-        """Return the current value of a gauge or a counter."""
         values = [total(now, name, **labels) for _, now in self._readings.values()]
         return sum(values) if values else None
 
     def totals(self, name: str, label: str, **labels: str) -> Counter[str]:
-        """Return the current values of a gauge or a counter, grouped by one label."""
         found: Counter[str] = Counter()
         for one in self._series(name, **labels):
             found[one[label]] += one["value"]
@@ -138,7 +136,6 @@ class MetricsWindow:
         return sum(rates) if rates else None
 
     def quantile(self, name: str, share: float, **labels: str) -> float | None:
-        """Return a quantile of the values that a histogram received within the window."""
         found = self._series(name, **labels)
         rows = [one["counts"] for one in found] + [
             [-count for count in one["counts"]]
@@ -154,7 +151,6 @@ class MetricsWindow:
         return sum(one["sum"] for one in self._series(name)) / count if count else None
 
     def by(self, label: str, values: Iterable[str]) -> dict[str, MetricsWindow]:
-        """Split the window by the values of a label, in a single pass over its series."""
         parts: dict[str, dict[str, Readings]] = {value: {} for value in values}
         for actor, (then, now) in self._readings.items():
             earlier = _split(then, label, parts) if then else {}
@@ -177,7 +173,6 @@ def series(metrics: MetricValues | None, name: str, **labels: str) -> list[dict[
 
 
 def total(metrics: MetricValues | None, name: str, **labels: str) -> float:
-    """Sum the values of the matching series, or the counts of a histogram."""
     values: list[float] = [
         one["value"] if "value" in one else one["count"] for one in series(metrics, name, **labels)
     ]

@@ -41,7 +41,6 @@ def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) 
 
 
 def of_deployment(scraped: str, namespace: str) -> str:
-    """Keep one deployment's samples, grouped by metric."""
     label = f'{DEPLOYMENT}="{deployment_label(namespace)}"'
     silent: list[str] = []
     families: dict[str, dict[str, None]] = {}
@@ -66,7 +65,6 @@ def own_lines(text: str) -> str:
 
 
 def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
-    """Render the actors' statuses as a scrape would return them."""
     deployment = {DEPLOYMENT: deployment_label(namespace)}
     families: dict[str, list[str]] = {}
     for status in statuses:

@@ -112,7 +112,6 @@ def to_plain(value: Any) -> Any:
 
 
 def plain_result(result: bytes) -> bytes:
-    """Convert a stored result that begins with `BEGINS_EXACT` to plain data."""
     return encode_plain(_in_order(_DECODER.decode(result)))
 
 
@@ -154,7 +153,6 @@ def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 
 @cache
 def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """A function that reads data of `encode_plain` as this model, by field names and aliases."""
     return _reader(model, _read_encoded)
 
 
@@ -387,7 +385,6 @@ def _writer(kind: type[BaseModel]) -> Callable[[Any], Any]:
 
 
 def _is_customised(kind: type[BaseModel]) -> bool:
-    """Whether the dump of a model may differ from the map of its fields."""
     decorators = kind.__pydantic_decorators__
     return bool(
         decorators.field_serializers
@@ -419,7 +416,6 @@ def _dumped(kind: type[BaseModel], value: BaseModel) -> Any:
 
 @cache
 def _has(model: type[BaseModel], *types: str) -> bool:
-    """Whether a model has a field of one of these types."""
     return any(node.get("type") in types for node in _nodes(_schema(model)))
 
 
@@ -505,7 +501,6 @@ def _failing_fast(schema: Any, extra: str = "") -> Any:
 
 
 def _one_unknown(known: set[str], data: Any) -> Any:
-    """Leave out all unknown members of an object except the first."""
     if not isinstance(data, dict) or data.keys() <= known:
         return data
     first = next(name for name in data if name not in known)
@@ -513,7 +508,6 @@ def _one_unknown(known: set[str], data: Any) -> Any:
 
 
 def _with_field(error: OverflowError | UnicodeEncodeError, value: Any) -> Exception:
-    """Name the field of the integer or the text that msgpack has refused."""
     for path, part in parts_of(value):
         if len(path) > NESTING_MAX:
             break
@@ -627,7 +621,6 @@ def _schema(model: type[BaseModel]) -> Any:
 
 
 def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
-    """Every part of a core schema of pydantic that describes a type or a field."""
     if _is_node(schema):
         yield schema
         schema = [part for key, part in schema.items() if key not in _NO_SCHEMAS]

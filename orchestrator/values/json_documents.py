@@ -170,7 +170,6 @@ class _Precise(Decimal):
 
 
 def _number(digits: str, rounded: float) -> float | Decimal:
-    """Choose the type for a JSON number with a fraction or an exponent."""
     # An `int` field takes the binary value of a float, which from 2**53 on is not what it prints
     as_int = rounded.is_integer() and INT_MIN <= rounded <= INT_MAX
     printed = repr(rounded)
@@ -209,7 +208,6 @@ def _refusal(model: type[BaseModel], path: Any, problem: str) -> ValidationError
 
 
 def _with_floats(value: Any, is_chosen: Callable[[Any], bool]) -> Any:
-    """Copy a document, with plain floats for the chosen numbers."""
     if isinstance(value, dict):
         return {name: _with_floats(member, is_chosen) for name, member in value.items()}
     if isinstance(value, list):

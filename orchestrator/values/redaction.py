@@ -76,7 +76,6 @@ def _redact_items(value: dict[Any, Any] | list[Any] | tuple[Any, ...], levels: i
 
 
 def is_secret_name(key: str) -> bool:
-    """Whether the name of a field says that its value is a secret."""
     name = key.lower()
     return name in _SECRET_KEYS or name.endswith(_SECRET_SUFFIXES)
 

@@ -110,7 +110,6 @@ def read_extension(code: int, data: memoryview) -> Any:
 
 
 def _write_instance(value: Any) -> Any:
-    """Convert a value whose class is not in `_WRITERS`, by its base class."""
     if isinstance(value, Enum):
         return _write_enum(value)
     if isinstance(value, Secret):

@@ -180,7 +180,6 @@ class _Supervisor:
         return self._place.running()
 
     def _await_head(self) -> None:
-        """After the first start, wait for an unavailable head."""
         while self._has_started[0]:
             with suppress(IndefiniteError, ConnectionError):
                 cluster_id(self._options.address)
@@ -338,7 +337,6 @@ class _Supervisor:
             actors.repair()
 
     def _obey(self, record: DeploymentRecord) -> None:
-        """Carry out what `raytx down` or `raytx reload` has asked for."""
         request = self._lease.request
         if request == STOP:
             self._stop(record)

@@ -127,7 +127,6 @@ class HostedDeployment:
         return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
 
     def serve(self, definitions: Definitions, unused: Callable[[], None] | None = None) -> None:
-        """Open the gateway, and publish its address together with the app's definitions."""
         self._gateway = open_gateway(self._place, self.record, unused)
         self._write(
             state="serving",
@@ -273,7 +272,6 @@ def checked_app(app_path: str, settings: Settings | None) -> App:
 def open_gateway(
     place: Place, record: DeploymentRecord, unused: Callable[[], None] | None = None
 ) -> Gateway:
-    """Open the gateway of a run, for other machines too where they can reach the actors."""
     return Gateway(
         partial(RayTransport, record.namespace),
         partial(statuses_of, record),
@@ -354,7 +352,6 @@ def _connect(
 
 
 def _modules(app: App, app_path: str) -> list[str]:
-    """Return the modules of raytx that the fork server imports once for all workers."""
     classes = (service.actor_class() for service in app.services)
     modules = [__name__, app_path.partition(":")[0], *(found.__module__ for found in classes)]
     return [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
@@ -590,7 +587,6 @@ def _fails_in_actor(message: str) -> DefiniteError:
 
 
 def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield every actor's status as it arrives, but none that takes longer than `timeout_s`."""
     end_s = time.monotonic() + timeout_s
     asked = {handle.status.remote(): name for name, handle in handles.items()}
     while asked:

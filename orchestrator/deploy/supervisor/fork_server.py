@@ -135,7 +135,6 @@ def _fixed(environment: Any) -> dict[str, str]:
 
 
 def _take_over(request: Any, files: Sequence[int], connection: socket.socket) -> None:
-    """Replace the process that sent the request, and notify it."""
     from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]  # noqa: PLC0415 - it takes a second, and `main` has imported it
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -287,13 +287,11 @@ def own_address() -> str:
 
 
 def is_own_node_alive() -> bool:
-    """Return whether the cluster still considers this process's node alive."""
     own = ray.get_runtime_context().get_node_id()
     return any(node["Alive"] and node["NodeID"] == own for node in ray.nodes())
 
 
 def scrape_nodes(timeout_s: float) -> str:
-    """Return raytx's metrics from the agents of all nodes, in Prometheus' text format."""
     return scrape(agents_of(ray.nodes()), get_auth_headers_if_auth_enabled({}), timeout_s)
 
 
@@ -542,7 +540,6 @@ def find_actor(namespace: str, name: str) -> Any:
 
 
 def kill_actors(namespace: str, names: list[str]) -> None:
-    """Kill those of the actors that exist, without a restart."""
     for name in names if ray.is_initialized() else []:
         with contextlib.suppress(ValueError, RayError, ConnectionError):
             ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
@@ -560,7 +557,6 @@ def exposure_warnings(address: str) -> list[str]:
 
 
 def warnings_of(address: str, *, with_token: bool) -> list[str]:
-    """Warn about a cluster that other machines can reach without a token."""
     if with_token or is_loopback(address.rpartition(":")[0]):
         return []
     text = (

@@ -59,11 +59,9 @@ class LogContents(Contents):
         return self.transactions.get(self.keys.get(digest_of_key(key), ""))
 
     def held(self) -> dict[str, StoredTransaction]:
-        """The transactions that are open, asleep or unsettled, by id."""
         return {txn: one for txn, one in self.transactions.items() if _is_held(one)}
 
     def expired(self, watermark_ms: int) -> list[str]:
-        """The transactions that may be deleted."""
         end = oldest_id(watermark_ms)
         return [
             txn
@@ -72,7 +70,6 @@ class LogContents(Contents):
         ]
 
     def opened(self, txn: str) -> OpenTransaction:
-        """The form in which the log's owner keeps a transaction in memory."""
         found = OpenTransaction.of(self.transactions[txn], self._last_sequences[txn])
         found.taken_sequence = self._taken_sequences.get(txn, 0)
         return found
@@ -154,7 +151,6 @@ class LogContents(Contents):
             self._set_step(txn, "resolved", step, [])
 
     def _set_step(self, txn: str, field: str, step: str, records: list[Any]) -> None:
-        """Replace the record of a step in one of a transaction's lists."""
         before = getattr(self.transactions.get(txn), field, ())
         self._update(txn, **{field: [one for one in before if one.step != step] + records})
 

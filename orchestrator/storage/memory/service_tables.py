@@ -46,7 +46,6 @@ class ServiceContents(Contents):
         return sorted(row for row in rows if transactions is None or row[0] in transactions)
 
     def rows(self, transaction: str | None = None) -> list[Columns]:
-        """All ledger rows, or those of one transaction, in id order."""
         if transaction is not None:
             return sorted(self.ledger.get(transaction, {}).values())
         return sorted([row for steps in self.ledger.values() for row in steps.values()])

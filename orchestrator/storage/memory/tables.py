@@ -37,7 +37,6 @@ class Contents(ABC):
 
     @classmethod
     def of(cls, journal: Journal) -> Self:
-        """Read a journal, with or without an owner."""
         contents, beginning = cls(), journal.beginning
         if beginning:
             for name, table in vars(cls._of_beginning(beginning)).items():

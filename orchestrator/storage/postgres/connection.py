@@ -98,7 +98,6 @@ class Connection(PostgresSql):
         return [] if cursor.rownumber is None else cursor.fetchall()
 
     def script(self, statements: str) -> None:
-        """Run statements without values, in one round trip."""
         self._cursor.execute(statements.encode(), prepare=False)
 
     def first_row(self, statements: str) -> Columns:
@@ -150,7 +149,6 @@ def describe(error: psycopg.Error) -> str:
 
 
 def user_error(url: DatabaseUrl, error: psycopg.Error) -> RaytxError:
-    """The error for a command that could not use the database."""
     if may_pass(error):
         remedy = error.diag.message_hint or "check the server, the URL and the password"
         return IndefiniteError(ErrorCode.UNREACHABLE, f"{url.text}: {describe(error)}; {remedy}")

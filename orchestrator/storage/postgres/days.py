@@ -102,7 +102,6 @@ def bounds_of(day: int) -> tuple[str, str]:
 
 
 def suffix_of(connection: Connection, store: StoreEntry, day: int) -> str:
-    """The suffix that a day's partitions add to the names of their tables."""
     rewrites = connection.value(f"SELECT rewrites FROM days {_THE_DAY}", [store.number, day])
     date = time.strftime("%Y%m%d", time.gmtime(day * DAY_MS // 1_000))
     return f"_{date}_{rewrites}" if rewrites else f"_{date}"

@@ -134,7 +134,6 @@ def floor_of_last_loss(sql: Sql) -> int:
 
 
 def _fence_all(connection: Connection, floor: int) -> None:
-    """Leave all partitions without an owner, and note how far each store is."""
     statements = [
         f"INSERT INTO {prefix}epochs SELECT p, {floor} {_ALL} epoch = {floor};"
         for (prefix,) in connection.rows("SELECT prefix FROM catalog WHERE prefix <> ''")

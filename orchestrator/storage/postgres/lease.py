@@ -87,7 +87,6 @@ def read_lease(url: DatabaseUrl) -> LeaseState:
 
 
 def send_request(url: DatabaseUrl, request: str) -> None:
-    """Ask the holder, or the next one, to stop or to reload."""
     with borrowed(url) as connection:
         connection.rows("UPDATE deployment SET request = ? WHERE request <> ?", [request, STOP])
 

@@ -26,7 +26,6 @@ FROM turns ORDER BY store, number DESC"""
 
 
 def migrate(connection: Connection, url: DatabaseUrl) -> None:
-    """Apply the missing migrations, if there are any."""
     if not _outdated(connection, url):
         return
     # First, because the number of commits that a failover lost is counted from the last claims

@@ -192,7 +192,6 @@ class PostgresPlace(Place):
         return self._running_here() or self.running_in(read_lease(self.url))
 
     def running_in(self, state: LeaseState) -> DeploymentRecord | None:
-        """Like `running`, from a state that was just read."""
         record = state.record
         if record is None or record.state == "stopped":
             return None

@@ -216,7 +216,6 @@ class StoreEntry(NamedTuple):
 
     @property
     def migration(self) -> str:
-        """The SQL that brings it to this program's version."""
         return _migrations(self.prefix, MIGRATIONS[self.version - FIRST_VERSION :])
 
     @property

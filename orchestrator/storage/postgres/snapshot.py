@@ -85,7 +85,6 @@ class PostgresSnapshot(PostgresSql, Snapshot):
             raise
 
     def export(self) -> tuple[DatabaseUrl, str]:
-        """The URL and the name with which another transaction can import this snapshot."""
         return self._url, self.value("SELECT pg_export_snapshot()")
 
     def damaged(self, reason: str) -> DefiniteError:
@@ -99,7 +98,6 @@ class PostgresSnapshot(PostgresSql, Snapshot):
 
 @contextmanager
 def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, Snapshot]]:
-    """Snapshots of all stores, by kind, that show one moment."""
     with ExitStack() as stack:
         with borrowed(url) as connection:
             catalog = read_catalog(connection, url)

@@ -193,7 +193,6 @@ class PostgresTables(Tables, PostgresSql):
         """Refuse a store whose content is damaged."""
 
     def _days_of(self, changes: Any) -> set[int]:
-        """The days that get new rows."""
         raise NotImplementedError
 
     def _decisions_in(self, changes: Any) -> int:  # noqa: ARG002 - for the log

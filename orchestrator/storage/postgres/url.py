@@ -43,14 +43,12 @@ class DatabaseUrl(NamedTuple):
     schema: str
 
     def secrets(self) -> dict[str, str]:
-        """The passwords that were given with this URL, to this program or in RAYTX_DATA."""
         named = os.environ.get("RAYTX_DATA", "")
         url, found = _split(named) if is_url(named) else (None, {})
         given = {name: os.environ.get(self.variable(name), "") for name in _SECRETS}
         return (found if url == self else {}) | {name: one for name, one in given.items() if one}
 
     def variable(self, secret: str) -> str:
-        """The environment variable that has one of this URL's passwords."""
         return f"RAYTX_{secret}_{self._digest()}".upper()
 
     def directory(self) -> Path:
@@ -76,7 +74,6 @@ class DatabaseUrl(NamedTuple):
 
 
 def is_url(data: Path | str) -> bool:
-    """Whether `--data` is meant as a URL of PostgreSQL."""
     return _SCHEME.match(str(data)) is not None
 
 

@@ -59,7 +59,6 @@ class WriteAheadLog:
         self.limit(files.wal_pages)
 
     def limit(self, pages: int) -> None:
-        """Set how many pages the log has when a checkpoint is due."""
         self._pages = self._due = pages
         self._held = _HELD * pages
 
@@ -99,7 +98,6 @@ class WriteAheadLog:
         self._file.close()
 
     def _wait_for_readers(self, pages: int, wait_ms: int) -> int:
-        """Wait at most `wait_ms` for the readers of the log, and log their pids if some remain."""
         (before_ms,) = self._connection.execute(_BUSY_TIMEOUT).fetchone()
         self._connection.execute(f"{_BUSY_TIMEOUT} = {wait_ms}")
         try:

@@ -281,7 +281,6 @@ class OwnedDatabase:
         self.connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, value))
 
     def close(self) -> None:
-        """Undo an open transaction, close the database and release its lock."""
         with contextlib.ExitStack() as undo:
             undo.callback(self._lock.release)
             undo.callback(self._mark.close)
@@ -590,7 +589,6 @@ def _begin_snapshot(connection: sqlite3.Connection) -> None:
 
 
 def check_meta(found: dict[str, Any], path: Path, kind: str) -> None:
-    """Refuse a database whose table `meta` is damaged or names another kind."""
     for name, expected in _META_TYPES.items():
         if type(found.get(name)) is not expected:
             raise refused(path, f"it is damaged: its meta value {name!r} is {found.get(name)!r}")
@@ -633,7 +631,6 @@ def unusable(path: Path, reason: Exception | str) -> DefiniteError:
 
 
 def _unreadable(path: Path, error: sqlite3.Error) -> DefiniteError:
-    """`unusable` where the file could not be accessed, `refused` where its content is damaged."""
     if getattr(error, "sqlite_errorcode", 0) & 0xFF in _ACCESS_ERRORS:
         return unusable(path, error)
     return refused(path, f"it cannot be read: {error}")

@@ -35,15 +35,12 @@ Connection = sqlite3.Connection
 
 
 def sqlite_error(code: int, name: str, message: str) -> Exception:
-    """Return the exception that a connection raises for an extended SQLite result code."""
     error = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(message)
     error.sqlite_errorcode, error.sqlite_errorname = code, name
     return error
 
 
 class DataFile(Protocol):
-    """A small file, open for reading and writing."""
-
     def read(self, size: int, offset: int) -> bytes:
         """Up to `size` bytes; fewer at the end of the file."""
 
@@ -141,8 +138,6 @@ class _RealFile:
 
 
 class RealFiles:
-    """The disk of this machine."""
-
     wal_pages = WAL_PAGES
 
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:

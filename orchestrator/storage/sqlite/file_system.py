@@ -143,7 +143,6 @@ def unsafe_file_system(path: Path) -> str:
 
 
 def is_unsafe(kind: str) -> bool:
-    """Whether SQLite's write-ahead log is unsafe on this kind of file system."""
     return kind in UNSAFE or (kind.startswith("fuse.") and kind not in LOCAL_IN_USER_SPACE)
 
 
@@ -215,7 +214,6 @@ def this_machine() -> str:
 
 
 def is_same_machine(one: str, other: str) -> bool:
-    """Whether two results of `this_machine` identify the same machine."""
     return any(a == b for a, b in zip(one.split(" ", 1), other.split(" ", 1), strict=False))
 
 

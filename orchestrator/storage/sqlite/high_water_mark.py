@@ -32,7 +32,6 @@ class HighWaterMark:
             raise
 
     def write(self, sequence: int) -> None:
-        """Raise the mark to the number of commits."""
         other = self._newest ^ 1
         self._file.write(_encode(self.uuid, sequence), other * _SLOT_STRIDE)
         self._newest, self.sequence = other, sequence

@@ -75,8 +75,6 @@ class SqliteSnapshot(SqliteSql, Snapshot):
 
 
 class SqliteLogSnapshot(SqliteSnapshot):
-    """One snapshot of the log's database."""
-
     def _check(self) -> None:
         if self.meta.get("kind") != LOG_KIND:
             raise self.damaged(f"it is not a transaction log but {self.meta.get('kind')!r}")
@@ -84,8 +82,6 @@ class SqliteLogSnapshot(SqliteSnapshot):
 
 
 class SqliteServiceSnapshot(SqliteSnapshot):
-    """One snapshot of a service's database."""
-
     def _check(self) -> None:
         check_readable(self.connection, self._path, STORE_MIGRATIONS, oldest=READABLE_SCHEMA)
         self.connection.text_factory = _text

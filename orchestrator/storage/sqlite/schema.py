@@ -175,10 +175,8 @@ READABLE_SCHEMA: Final = 1
 
 
 def create_log(path: Path, files: Files = REAL_FILES) -> str:
-    """Create the log's database like `create_database`, and return its uuid."""
     return create_database(path, LOG_SCHEMA, LOG_KIND, files, LOG_MIGRATIONS)
 
 
 def create_store(path: Path, service: str, files: Files = REAL_FILES) -> str:
-    """Create a service's database like `create_database`, and return its uuid."""
     return create_database(path, SCHEMA_SQL, service_kind(service), files, STORE_MIGRATIONS)

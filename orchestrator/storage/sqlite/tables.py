@@ -310,7 +310,6 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         return len(forgotten)
 
     def _forget_buckets(self, forgotten: Sequence[str]) -> None:
-        """Delete the time index's buckets that have no transaction left."""
         query = "SELECT 1 FROM transactions WHERE txn >= ? AND txn < ? LIMIT 1"
         buckets = {txn[:BUCKET_DIGITS] for txn in forgotten}
         emptied = [one for one in buckets if not self.sql.rows(query, (one, one + AFTER_HEX))]
@@ -433,5 +432,4 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
 
 def store_error(error: Exception) -> StoreError:
-    """Translate an error of SQLite or of the operating system."""
     return StoreFullError(str(error)) if is_full(error) else StoreError(str(error))
