@@ -6,6 +6,7 @@ import pytest
 
 from raytx.actors.runtime.ledger import Action, RowState, decide
 from raytx.orchestrator.core.messages import Command, Kind
+from raytx.orchestrator.testing import Options
 from seeded.bugs import BUGS
 from seeded.catch import SCHEDULES, blackout, hunt, hunt_again, known_schedules, simulator
 from seeded.patching import Bug, Cell, Edit
@@ -37,6 +38,12 @@ def test_a_seeded_bug_is_caught(bug: Bug) -> None:
 )
 def test_a_schedule_that_once_gave_a_false_alarm_gives_none(workload: str, seed: int) -> None:
     assert simulator(workload).run(seed).violation is None
+
+
+def test_outcomes_that_a_client_missed_before_a_calm_phase_raise_no_alarm() -> None:
+    for seed in range(6):
+        options = Options(repeat=1.0, double=0.4, late=0.2, late_ms=4_000, reloads=1, calm=4)
+        assert simulator("order").run(seed, options).violation is None
 
 
 def test_there_are_enough_and_each_is_named_once() -> None:

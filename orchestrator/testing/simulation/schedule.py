@@ -281,13 +281,12 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) ->
         return
     for zombie in list(cluster.zombies.values()):
         cluster.crash(zombie)
-    if options.lose or options.double or options.late or options.cuts or options.zombies:
-        # A client that has missed outcomes, or has alternated between the sessions of two
-        # shards, rightly sends its next requests twice
-        cluster.crash(cluster.client)
     # Late messages arrive and pauses end meanwhile, and a short retention period passes
     idle_ms = options.late_ms + IDLE_MS + (2 * LATER_MS if options.acts else 0)
     cluster.run_until(cluster.now_ms + idle_ms)
+    if _has_missed_outcomes(cluster):
+        cluster.crash(cluster.client)
+        cluster.run_until(cluster.now_ms + RESTART_MS[0])
     cluster.note("calm", f"{options.calm} transactions")
     cluster.calm = CalmPhase(
         lambda: cluster.now_ms,
@@ -299,6 +298,24 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) ->
         at_ms = cluster.rng.between("calm", 0, CALM_SPREAD_MS)
         _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
     settle(cluster)
+
+
+def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
+    """Whether a shard has produced more outcomes for the client than the client has counted.
+
+    Lost and late messages, zombies and reloads all cause that. The next exchanges then rightly
+    repeat requests or outcomes.
+    """
+    client = cluster.client
+    for index, caller in enumerate(client.connection._clients):  # noqa: SLF001 - only read
+        shard = cluster.roles.get(f"shard-{index}")
+        if isinstance(shard, SimulatedShard):
+            server, tally = shard.actor._clients, caller._tally  # noqa: SLF001
+            is_same = tally.session_id == server.session_id(client.name)
+            peer = server._peers.get(client.name)  # noqa: SLF001
+            if peer and peer.sent + len(peer.ready) > (tally.received if is_same else 0):
+                return True
+    return False
 
 
 def _plan_load(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
