@@ -1,0 +1,233 @@
+"""The rules of locks and flows that bugs_of_locks_and_flows.py leaves out, each as a mistake."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from seeded.patching import Bug, Edit
+
+_CORE = "raytx.orchestrator.core"
+_PROTOCOL = f"{_CORE}.two_phase_commit:TwoPhaseCommit"
+_RUN = f"{_CORE}.flow_run:FlowRun"
+_STAGES = f"{_CORE}.flow_stages:FlowStages"
+_RUNNER = "raytx.actors.runtime.serializable:SerializableRunner"
+_APPEND = "raytx.orchestrator.transaction_log.append"
+_WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
+_STAGE_DIFFERS = "[*map(_identity, logged)] != [*map(_identity, stored)]"
+
+
+def _bug(name: str, rule: str, workload: str, *edits: Edit) -> Bug:
+    return Bug(name, f"breaks the rule {rule}", "", edits, workload)
+
+
+BY_SCHEDULE: Final = (
+    _bug(
+        "a commit applies only its own step",
+        "together",
+        "settle",
+        Edit(
+            f"{_RUNNER}._commit",
+            "if lock.execution == command.execution:",
+            "if lock.execution == command.execution and lock.row.step == command.step:",
+        ),
+    ),
+    _bug(
+        "a commit applies its rows in reverse",
+        "together",
+        "settle",
+        Edit(
+            f"{_RUNNER}._commit",
+            "in self.locks.release(command.transaction, ALL_EXECUTIONS):",
+            "in self.locks.release(command.transaction, ALL_EXECUTIONS)[::-1]:",
+        ),
+    ),
+    _bug(
+        "a wound takes locks away while the decision is in flight",
+        "frozen",
+        "swap",
+        Edit(
+            f"{_CORE}.inquiries:answer_open",
+            "if _is_orphan(txn, inquiry):",
+            "if _is_orphan(txn, inquiry) or (inquiry.wound and txn.deciding):",
+        ),
+    ),
+    _bug(
+        "a prepare of an earlier execution runs",
+        "prepare_round",
+        "swap",
+        Edit(f"{_RUNNER}._answer_known", "one and one.execution > command.execution", "False"),
+    ),
+    _bug(
+        "executions do not contain the epoch",
+        "epoch_round",
+        "trade",
+        Edit(
+            f"{_CORE}.executions:execution_of", "first_execution(txn.epoch)", "first_execution(1)"
+        ),
+    ),
+    _bug(
+        "a stage is sent before it is durable",
+        "log_first",
+        "trade",
+        Edit(
+            f"{_STAGES}._follow",
+            "_flow_of(txn).staging = following.steps",
+            "_flow_of(txn).records.stages.append(following.record)\n"
+            "        self._send(txn, following.steps)",
+        ),
+        Edit(f"{_STAGES}.on_staged", "flow = _flow_of(txn)", "return"),
+    ),
+    _bug(
+        "a replay asks the services again",
+        "answers_logged",
+        "trade",
+        Edit(f"{_RUN}.__init__", "for stage in self.stages[1:]", "for stage in ()"),
+    ),
+    _bug(
+        "a repeated stage is stored twice",
+        "round_numbered",
+        "trade",
+        Edit(f"{_APPEND}:Batch._stage", "if record.number < transaction.stages:", "if False:"),
+    ),
+    _bug(
+        "a failed gather keeps its steps",
+        "gather_gives_up",
+        "trade",
+        Edit(f"{_CORE}.tx:Tx._run_branches", "step.abandoned = True", "pass"),
+    ),
+    _bug(
+        "a step that failed is not rolled back",
+        "rollback_the_rest",
+        "trade",
+        Edit(
+            f"{_PROTOCOL}.finish",
+            "progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None",
+            "not (commit and progress.phase is Phase.REFUSED) and ("
+            "progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None)",
+        ),
+    ),
+    _bug(
+        "a cancelled sleeper sleeps on",
+        "decision_wakes",
+        "trade",
+        Edit(
+            f"{_APPEND}:Batch._decided",
+            "self._make_due(record.transaction, WAKE_CANCELLED)",
+            "pass",
+        ),
+    ),
+    _bug(
+        "another body of an event is accepted",
+        "first_event_wins",
+        "trade",
+        Edit(f"{_APPEND}:Batch._signal", "if first.body == record.body else", "if True else"),
+    ),
+    _bug(
+        "an event is accepted after its timeout",
+        "timeout_closes",
+        "trade",
+        Edit(f"{_APPEND}:Batch._signal", "or _has_timed_out(flow, record)", ""),
+    ),
+)
+
+# Random schedules rarely or never show these, so the workload is the name of a directed test;
+# test_model_rules.py runs it
+BY_TEST: Final = (
+    _bug(
+        "a vote of an earlier execution counts",
+        "vote_round",
+        "test_votes_waits_and_wounds_of_an_earlier_execution_are_ignored",
+        Edit(f"{_PROTOCOL}.on_reply", "or reply.execution != progress.execution", ""),
+    ),
+    _bug(
+        "a lock row gets the fate of its step",
+        "fate_by_round",
+        "test_a_lock_row_of_an_ended_transaction_follows_the_decided_execution",
+        Edit(f"{_CORE}.transaction:fate_of", "if is_locking or", "if"),
+    ),
+    _bug(
+        "a parked transaction keeps its locks",
+        "idle_releases",
+        "test_a_parked_transaction_gives_up_its_locks",
+        Edit(f"{_CORE}.inquiries:_is_orphan", "or txn.is_parked", ""),
+        Edit(f"{_PROTOCOL}._hold", "self.executions.release_idle(txn)", ""),
+    ),
+    _bug(
+        "a flow catches the refusal of a locking step",
+        "failure_aborts",
+        "test_a_flow_cannot_go_on_without_one_of_its_locking_steps",
+        Edit(f"{_PROTOCOL}._fail_step", "or progress.step.service in self._serializable", ""),
+        Edit(f"{_RUN}._take", "if answer.code and step.locking:", "if False:"),
+        Edit(
+            f"{_CORE}.tx:Tx._run_branches", "if any(step.locking for step in begun):", "if False:"
+        ),
+    ),
+    _bug(
+        "a stage after the locks may differ from the log",
+        "rerun_checked",
+        "test_after_a_crash_a_stage_behind_the_locks_must_come_out_the_same",
+        Edit(f"{_RUN}._stage", _STAGE_DIFFERS, f"not self._locking and {_STAGE_DIFFERS}"),
+    ),
+    _bug(
+        "a replayed stage may differ from the log",
+        "replay_checked",
+        "test_a_replay_mismatch_aborts_a_flow_that_has_never_slept",
+        Edit(f"{_RUN}._stage", _STAGE_DIFFERS, f"self._locking and {_STAGE_DIFFERS}"),
+        Edit(f"{_RUN}._commit", "if self._position <", "if self._locking and self._position <"),
+    ),
+    _bug(
+        "a stage is stored after the decision",
+        "no_round_after_decision",
+        "test_stages_are_stored_once_in_order_and_before_the_decision",
+        Edit(f"{_APPEND}:Batch._stage", "if transaction.decided is not None:", "if False:"),
+    ),
+    _bug(
+        "a lookup resumes a flow",
+        "load_never_resumes",
+        "test_a_stale_lookup_never_resumes_a_flow",
+        Edit(
+            f"{_CORE}.coordinator:Coordinator._answer",
+            "if stored.flow is None or",
+            "if stored.flow is None or stored.flow.wake_ms is None or",
+        ),
+    ),
+    _bug(
+        "a late wake ends a later wait",
+        "woken_names_round",
+        "test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it",
+        Edit(f"{_APPEND}:Batch._wake", "record.stage != transaction.stages - 1 or", ""),
+    ),
+    _bug(
+        "a timeout closes an event for good",
+        "wait_reopens",
+        "test_a_timeout_refuses_the_event_until_the_next_wait_for_it",
+        Edit(f"{_APPEND}:_has_timed_out", "waits[-1:]", "waits"),
+    ),
+    _bug(
+        "a sleeper stays open in the log",
+        "sleepers_let_go",
+        "test_a_sleeper_outlives_the_retention_and_is_exempt_from_its_wake_on",
+        Edit(f"{_APPEND}:Batch._finish_flows", "del self._open[txn]", "pass"),
+    ),
+    _bug(
+        "the exempt list shrinks under one watermark",
+        "list_only_grows",
+        "test_a_delayed_retry_does_not_perform_again_after_the_end",
+        Edit(
+            f"{_WATERMARK}.save",
+            "state.ended, self._has_changed = ended, True",
+            "self.exempt = self._exempt_below()",
+        ),
+    ),
+    # The exempt list is durable, so the watermark need not rise when the log opens
+    _bug(
+        "a log that opens publishes a shorter exempt list",
+        "rise_at_opening",
+        "test_a_delayed_retry_does_not_perform_again_after_the_end",
+        Edit(
+            f"{_WATERMARK}.__init__",
+            "self.exempt = self._exempt_below()",
+            "self._state.ended = []\n    self.exempt = self._exempt_below()",
+        ),
+    ),
+)
