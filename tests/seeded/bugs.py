@@ -9,6 +9,7 @@ from seeded import (
     bugs_of_coordinator,
     bugs_of_locks_and_flows,
     bugs_of_log,
+    bugs_of_models,
     bugs_of_operator,
     bugs_of_participant,
     bugs_of_recovery,
@@ -38,4 +39,5 @@ BUGS: Final[tuple[Bug, ...]] = (
     *bugs_of_locks_and_flows.LOCKS,
     *bugs_of_locks_and_flows.SNAPSHOTS,
     *bugs_of_locks_and_flows.FLOWS,
+    *bugs_of_models.BY_SCHEDULE,
 )
