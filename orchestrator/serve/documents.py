@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
+from starlette.requests import Request
 from starlette.responses import Response
 
 from raytx.orchestrator.client.handle import Outcome, Waiting
@@ -225,6 +226,20 @@ def misfit(error: DefiniteError) -> DefiniteError:
     found = _IN_MODEL.match(error.message)
     field = found[1] if found else "item" if error.message.startswith("item ") else ""
     return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.code, error.message, field)
+
+
+async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
+    """Answer an error of the client as the HTTP API does, in a Starlette or FastAPI app.
+
+    Register it with `exception_handlers={RaytxError: error_response}`. The response is a problem
+    document (RFC 9457) with the error's code and a matching status: 404 for an unknown
+    transaction, 409 for a reused key or a conflicting event, 410 for a late event, and 429 or 503
+    with `Retry-After` if the request should be retried. It reveals no path of the server.
+    """
+    if error.code == ErrorCode.KEY_CONFLICT:
+        # The app's key need not come from the header that the HTTP API would name
+        error = RequestError(HTTPStatus.CONFLICT, error.code, error.message, "key")
+    return answer_to(error)
 
 
 def answer_to(error: RaytxError) -> Response:
