@@ -3,114 +3,89 @@
 Run it with `uvicorn marketplace:api`, and review orders with `raytx console`.
 """
 
-from collections import defaultdict
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from fastapi import FastAPI, Response
-from pydantic import BaseModel, PositiveInt
+from pydantic import BaseModel, Field, PositiveInt
 
-from raytx import Abort, App, Event, Flow, Refused, Service, State, StepFailed, Tx, connect
+import raytx
+from raytx import Abort, App, Event, Flow, Refused, Service, State, StepFailed, Tx
+from raytx.serve import error_response
 
 REVIEW_ABOVE_MINOR = 100_000
 
 
-class Item(BaseModel):
+class Basket(BaseModel):
     seller: str
-    sku: str
-    quantity: PositiveInt
+    items: list[str]  # catalogue numbers; each item is one of a kind
     price_minor: PositiveInt
 
 
-class Order(BaseModel):
-    items: list[Item]
-    card: str
+class Address(BaseModel):
     country: str
 
 
-class Basket(BaseModel):
-    seller: str
-    quantities: dict[str, int]
+class Order(BaseModel):
+    baskets: list[Basket] = Field(min_length=1)
+    card: str
+    address: Address
 
 
 class Charge(BaseModel):
     card: str
     amount_minor: int
-
-
-class Authorization(BaseModel):
     verify_at: str | None = None
 
 
 class Verdict(BaseModel):
     approved: bool
-    reason: str = ""
-
-
-class Parcel(BaseModel):
-    country: str
 
 
 class Label(BaseModel):
     tracking: str
 
 
-verification = Event("verification", Verdict)
-review = Event("review", Verdict)
-
-
 async def place(tx: Tx, order: Order) -> Label:
-    """If this function does not return, raytx releases the stock, the card and the carrier."""
-    await tx.gather(*(tx.step(stock.prepare_reserve, basket) for basket in by_seller(order)))
+    """If this function raises, raytx releases the items, the card and the carrier."""
+    await tx.gather(*(tx.step(stock.prepare_reserve, basket) for basket in order.baskets))
 
-    amount_minor = sum(item.quantity * item.price_minor for item in order.items)
-    card = await tx.step(cards.prepare_charge, Charge(card=order.card, amount_minor=amount_minor))
-    if card.verify_at:
+    total = sum(basket.price_minor for basket in order.baskets)
+    charge = await tx.step(cards.prepare_charge, Charge(card=order.card, amount_minor=total))
+    if charge.verify_at:
         verdict = await tx.wait(verification, timeout=timedelta(minutes=15))
         if not verdict.approved:
-            raise Abort("NOT_VERIFIED", verdict.reason)
+            raise Abort("NOT_VERIFIED")
 
-    if amount_minor > REVIEW_ABOVE_MINOR:
+    if total > REVIEW_ABOVE_MINOR:
         verdict = await tx.wait(review, timeout=timedelta(days=3))
         if not verdict.approved:
-            raise Abort("REJECTED", verdict.reason)
+            raise Abort("REJECTED")
 
-    parcel = Parcel(country=order.country)
     try:
-        return await tx.step(courier.prepare_book, parcel, timeout=timedelta(seconds=5))
+        return await tx.step(courier.prepare_book, order.address, timeout=timedelta(seconds=5))
     except StepFailed:
-        return await tx.step(post.prepare_book, parcel)
-
-
-def by_seller(order: Order) -> list[Basket]:
-    quantities: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
-    for item in order.items:
-        quantities[item.seller][item.sku] += item.quantity
-    return [Basket(seller=seller, quantities=wanted) for seller, wanted in quantities.items()]
+        return await tx.step(post.prepare_book, order.address)
 
 
 class Stock(Service):
-    """Counts the units that are sold or held. Every seller has 1,000 of everything."""
-
     name = "stock"
 
     def prepare_reserve(self, state: State, request: Basket) -> Basket | Refused:
-        for sku, quantity in request.quantities.items():
-            key = f"{request.seller}/{sku}"
-            state[key] = state.get(key, 0) + quantity
-            if state[key] > 1_000:
-                return Refused("OUT_OF_STOCK", f"{request.seller} has too few of {sku}")
+        for item in request.items:
+            if item in state:
+                return Refused("SOLD_OUT", f"{request.seller} no longer has {item}")
+            state[item] = "held"
         return request
 
-    def commit_reserve(self, state: State, request: Basket, result: Basket) -> None: ...
+    def commit_reserve(self, state: State, request: Basket, result: Basket) -> None:
+        state.update(dict.fromkeys(request.items, "sold"))
 
     def rollback_reserve(self, state: State, request: Basket, result: Basket) -> None:
-        for sku, quantity in request.quantities.items():
-            key = f"{request.seller}/{sku}"
-            state[key] -= quantity
-            if not state[key]:
-                del state[key]
+        for item in request.items:
+            del state[item]
 
 
 class Cards(Service):
@@ -118,14 +93,14 @@ class Cards(Service):
 
     name = "cards"
 
-    def prepare_charge(self, state: State, request: Charge) -> Authorization:
-        needs_3ds = request.card.startswith("3ds")
-        return Authorization(verify_at="https://bank.example/verify" if needs_3ds else None)
+    def prepare_charge(self, state: State, request: Charge) -> Charge:
+        verify_at = "https://bank.example/verify" if request.card.startswith("3ds") else None
+        return request.model_copy(update={"verify_at": verify_at})
 
-    def commit_charge(self, state: State, request: Charge, result: Authorization) -> None:
+    def commit_charge(self, state: State, request: Charge, result: Charge) -> None:
         state[request.card] = state.get(request.card, 0) + request.amount_minor
 
-    def rollback_charge(self, state: State, request: Charge, result: Authorization) -> None: ...
+    def rollback_charge(self, state: State, request: Charge, result: Charge) -> None: ...
 
 
 class Carrier(Service):
@@ -133,60 +108,57 @@ class Carrier(Service):
         self.name, self.countries = name, countries
         super().__init__()
 
-    def prepare_book(self, state: State, request: Parcel) -> Label | Refused:
+    def prepare_book(self, state: State, request: Address) -> Label | Refused:
         if request.country not in self.countries:
             return Refused("UNDELIVERABLE", f"{self.name} does not deliver to {request.country}")
         return Label(tracking=f"{self.name}-{request.country}")
 
-    def commit_book(self, state: State, request: Parcel, result: Label) -> None:
-        state[request.country] = state.get(request.country, 0) + 1
+    def commit_book(self, state: State, request: Address, result: Label) -> None: ...
 
-    def rollback_book(self, state: State, request: Parcel, result: Label) -> None: ...
+    def rollback_book(self, state: State, request: Address, result: Label) -> None: ...
 
 
 def example(number: int) -> Order:
-    sku, price_minor = f"lamp-{number}", 60_000 if number % 2 else 2_000
-    items = [Item(seller=name, sku=sku, quantity=1, price_minor=price_minor) for name in "ab"]
-    return Order(
-        items=items, card=("3ds", "plain")[number % 3 > 0], country=("IE", "GB")[number % 5 > 0]
-    )
+    """Make the orders that `raytx test` tries."""
+    price = 60_000 if number % 2 else 2_000
+    baskets = [Basket(seller=name, items=[f"{name}-{number}"], price_minor=price) for name in "ab"]
+    address = Address(country="GB" if number % 5 else "IE")
+    return Order(baskets=baskets, card="plain" if number % 3 else "3ds", address=address)
 
 
 stock, cards = Stock(), Cards()
 courier, post = Carrier("courier", {"GB"}), Carrier("post", {"GB", "IE"})
-services = [stock, cards, courier, post]
+verification, review = Event("verification", Verdict), Event("review", Verdict)
+services, events = [stock, cards, courier, post], [verification, review]
 checkout = Flow(
-    name="checkout",
-    input=Order,
-    run=place,
-    services=services,
-    events=[verification, review],
-    example=example,
+    name="checkout", input=Order, run=place, services=services, events=events, example=example
 )
 app = App(services=services, sagas=[checkout])
 
 
 @asynccontextmanager
 async def lifespan(api: FastAPI) -> AsyncIterator[None]:
-    with connect("raytx-data", app="marketplace:app") as api.state.client:
+    with raytx.connect(os.getenv("RAYTX_DATA", "raytx-data"), app=app) as api.state.client:
         yield
 
 
-api = FastAPI(lifespan=lifespan)
+api = FastAPI(lifespan=lifespan, exception_handlers={raytx.RaytxError: error_response})
 
 
 @api.put("/orders/{key}")
-async def put_order(key: str, order: Order, response: Response) -> dict[str, object]:
-    """Place an order. Repeat the request to learn how it has progressed."""
-    handle = api.state.client.submit(checkout, order, key=key)
+async def put_order(key: str, order: Order, response: Response) -> dict[str, str | None]:
+    """Place an order. Repeat the request to follow its progress."""
+    client: raytx.Client = api.state.client
+    handle = client.submit(checkout, order, key=key)
     if waiting := await handle.waiting():
         response.status_code = 202
-        return {"waiting_for": waiting.event, **waiting.results["charge"]}
+        return {"waiting_for": waiting.event, "verify_at": waiting.results["charge"]["verify_at"]}
     outcome = await handle
     return {"tracking": outcome.value.tracking} if outcome.committed else {"refused": outcome.code}
 
 
 @api.post("/webhooks/verification/{key}", status_code=204)
 async def card_verified(key: str, verdict: Verdict) -> None:
-    """The bank's webhook. In production, check its signature first."""
-    await api.state.client.signal(verification, verdict, key=key)
+    """Take the bank's webhook. In production, check its signature first."""
+    client: raytx.Client = api.state.client
+    await client.signal(verification, verdict, key=key)
