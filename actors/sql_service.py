@@ -2,8 +2,6 @@
 
 # ruff: noqa: PLC0415 - psycopg is an extra
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

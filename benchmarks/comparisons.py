@@ -1,7 +1,5 @@
 """The benchmarks: the sides that each compares, and the values that it shows."""
 
-from __future__ import annotations
-
 import importlib.util
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """One run of the load generator: connect, load seed data, place orders, wait, audit, check."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext

@@ -1,13 +1,11 @@
 """The options of one run of the load generator, and the transactions that they stand for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from rich.console import RenderableType
 from rich.markup import escape
@@ -197,7 +195,7 @@ class LoadPlan:
         whole = self.orders is None and self.arrivals is None and self.duration_s is None
         return None if whole else self.of * self.samples_max
 
-    def share(self, index: int) -> LoadPlan:
+    def share(self, index: int) -> Self:
         """Return the part of the plan for one of its processes, counted from 0."""
         of, orders = self.processes, self._orders_asked
         return replace(

@@ -1,14 +1,12 @@
 """Runs an app's coroutine by hand, with no event loop that it could reach."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys
 from collections.abc import Callable
 from contextvars import Context
 from types import CodeType
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 from raytx.orchestrator.import_path import source_file_of
 
@@ -25,7 +23,7 @@ class CallSite(NamedTuple):
     line: int
 
     @classmethod
-    def of_caller(cls) -> CallSite:
+    def of_caller(cls) -> Self:
         """The line that called the function which calls this one."""
         frame: Any = inspect.currentframe()
         frame = frame.f_back.f_back

@@ -4,8 +4,6 @@ The confirmation of an order goes out by e-mail if a mail server is set. Message
 sent go to the outbox, as in `raytx.actors.shop.notification`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -19,6 +17,7 @@ from email.charset import Charset
 from email.message import EmailMessage
 from email.utils import format_datetime, localtime
 from itertools import repeat
+from typing import Self
 from urllib.parse import SplitResult, parse_qs, quote, unquote, urlsplit
 
 import idna
@@ -75,7 +74,7 @@ class MailServer:
         self._url, self._sender = url, sender
 
     @classmethod
-    def from_environment(cls) -> MailServer:
+    def from_environment(cls) -> Self:
         """The server that the environment variables name, if any."""
         url = SecretStr(os.environ.get(URL_VARIABLE, ""))
         return cls(url, os.environ.get(SENDER_VARIABLE, ""))

@@ -4,15 +4,13 @@ Only into actors: this process does not survive the loss of the Ray head or the 
 chaos` has a separate driver process for that.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Self
 
 from rich.console import Console
 from rich.markup import escape
@@ -43,7 +41,7 @@ class PlanText:
     faults: str | None = None
 
     @classmethod
-    def parse(cls, text: str) -> PlanText:
+    def parse(cls, text: str) -> Self:
         values: dict[str, Any] = {}
         kinds: dict[str, Callable[[str], Any]] = {
             "seed": int,

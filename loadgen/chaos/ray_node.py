@@ -3,8 +3,6 @@
 It prints one JSON line when it is ready, and exits when its stdin is closed.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

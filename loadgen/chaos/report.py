@@ -1,7 +1,5 @@
 """The report of a chaos run: faults, recovery times, outcomes, and the results of the checks."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ S is serial replay, for apps with serializable services and for runs with snapsh
 black-box check of the workload `append`, which reads nothing but the history.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final

@@ -14,7 +14,7 @@ from enum import StrEnum
 from itertools import accumulate, islice, pairwise
 from math import log1p
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -55,9 +55,6 @@ from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_traceb
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    pass
 
 LOG_SOURCE = "log"
 # Events of the same millisecond are sorted by these ranks.

@@ -4,10 +4,8 @@ Lock waiters exist only in the memory of a running service. Keys and event items
 so they are redacted here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -16,9 +14,6 @@ from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    pass
 
 _LINES_MAX = 5
 _QUOTED_CHARS_MAX = 80

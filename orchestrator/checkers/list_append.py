@@ -8,8 +8,6 @@ inferred without looking at any log or ledger (Kingsbury and Alvaro, "Elle", VLD
 runs the same operations without locks, and the check must fail on it.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from bisect import bisect_left

@@ -1,11 +1,9 @@
 """`raytx show`: prints one transaction as a heading, a bar for each step, and its events."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -51,9 +49,6 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    pass
 
 _STATUS_S = 2.0
 _VALUE_CHARS_MAX = 1_000

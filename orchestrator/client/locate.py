@@ -1,7 +1,5 @@
 """Resolves the arguments of `connect`: the app's import path and the data directory."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """The console's rendering, its read-only pages, and the alerts on its overview."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading
@@ -254,13 +252,6 @@ def operator_actions(site: Site, request: Request) -> Response:
     )
 
 
-def _headline(alerts: list[Alert]) -> str:
-    problems = sum(one.severity != "info" for one in alerts)
-    if problems:
-        return plural(problems, "problem")
-    return "Connecting" if alerts else "No problems"
-
-
 ROUTES: dict[str, Callable[[Site, Request], Response]] = {
     "/": overview,
     "/search": search,
@@ -394,6 +385,13 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
                     _PAGES.get(name, ""),
                     _began_ms(name, one.what, observed),
                 )
+
+
+def _headline(alerts: list[Alert]) -> str:
+    problems = sum(one.severity != "info" for one in alerts)
+    if problems:
+        return plural(problems, "problem")
+    return "Connecting" if alerts else "No problems"
 
 
 def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:

@@ -1,7 +1,5 @@
 """Every metric: its name, type, description and labels. No metric is labelled by transaction."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import NamedTuple
 

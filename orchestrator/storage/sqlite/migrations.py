@@ -5,8 +5,6 @@ the first schema and then every migration, so it cannot differ from a migrated o
 schema number rises by one with every migration.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path

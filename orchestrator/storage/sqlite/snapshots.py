@@ -7,8 +7,6 @@ renewed where that has committed since. Once a pass over all of them finds every
 they all show the moment at which that pass began.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
