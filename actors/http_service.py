@@ -21,7 +21,7 @@ from pydantic import BaseModel, RootModel, ValidationError
 
 from raytx.actors.runtime.operation import NAME, Call, NotYet, Operation, Refused, call_ms_max_of
 from raytx.actors.service import Service
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
     HttpAnswer,
@@ -79,9 +79,7 @@ class HttpService(Service):
             self.call_ms_max = call_ms_max
         super().__init__()
         if find_spec("httpx2") is None:
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"service {name!r} needs httpx2: pip install 'raytx[http]'"
-            )
+            raise config_error(f"service {name!r} needs httpx2: pip install 'raytx[http]'")
         if not (isinstance(url, str) and re.fullmatch(r"[!-~]+", url) and is_http_url(url)):
             raise _argument_error(name, "url", "must begin with https:// or http:// and a host")
         configured_proxy()

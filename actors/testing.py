@@ -18,7 +18,7 @@ from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Kind
 from raytx.orchestrator.core.saga import decode_plain, describe, encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, invalid_input
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
 from raytx.orchestrator.runtime.participant import (
     NOT_IN_MEMORY,
@@ -292,7 +292,7 @@ def _read_request(operation: Operation, payload: bytes) -> BaseModel:
     try:
         return operation.read_request(payload)
     except ValidationError as error:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, describe(error)) from None
+        raise invalid_input(describe(error)) from None
 
 
 class SqlServiceBench(ServiceBench):
@@ -318,7 +318,7 @@ class SqlServiceBench(ServiceBench):
         super().__init__(service)
         found = find_url(url)
         if found is None:
-            raise DefiniteError(ErrorCode.CONFIG, "url: name a database, postgresql://...")
+            raise config_error("url: name a database, postgresql://...")
         timeouts = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
         self._transaction = begin_test(found, timeouts)
         self.db = self._transaction.connection.driver
@@ -347,9 +347,7 @@ class SqlServiceBench(ServiceBench):
 
     def _check(self, service: Service) -> None:
         if not isinstance(service, SqlService):
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"service: {service!r} is no SqlService: use ServiceBench"
-            )
+            raise config_error(f"service: {service!r} is no SqlService: use ServiceBench")
 
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         with self._savepoint():

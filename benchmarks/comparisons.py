@@ -15,7 +15,7 @@ from benchmarks.paired_runs import Execute, FailedRunError, execute
 from benchmarks.run_plan import ON_DBOS, ON_POSTGRES, Measured, Plan, Scenario, System
 from benchmarks.systems.floor import write_history
 from raytx.actors import shop
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
@@ -221,21 +221,19 @@ class Preparation:
         }
         if name in makers:
             return makers[name]()
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"there is no benchmark {name!r}")
+        raise invalid_input(f"there is no benchmark {name!r}")
 
     def _systems(self) -> Comparison:
         return systems(self._plan, self._others(OTHERS), self._asked.other_orders)
 
     def _others(self, known: Sequence[System]) -> list[System]:
         if System.RAYTX in self._asked.only:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                "--only: the others are compared with raytx: drop it, or name another one",
+            raise invalid_input(
+                "--only: the others are compared with raytx: drop it, or name another one"
             )
         if unknown := set(self._asked.only).difference(known):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"--only: this benchmark does not run on {min(unknown)}; it has {', '.join(known)}",
+            raise invalid_input(
+                f"--only: this benchmark does not run on {min(unknown)}; it has {', '.join(known)}"
             )
         return installed(self._asked.only or known, self._progress)
 

@@ -12,7 +12,7 @@ from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import PlacedOrders
 from raytx.loadgen.results.schema import CapacityResult, StepResult
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 
 # Measured seconds of a step where --duration is not given
 STEP_S: Final = 5.0
@@ -54,14 +54,12 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
 
 def _checked(rate: float, p99_ms_max: float) -> float:
     if rate < RATE_MIN:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"--p99-ms: p99 is above {p99_ms_max:g} ms even at {RATE_MIN:g} orders/s: raise it",
+        raise invalid_input(
+            f"--p99-ms: p99 is above {p99_ms_max:g} ms even at {RATE_MIN:g} orders/s: raise it"
         )
     if rate > RATE_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"--p99-ms: p99 is within {p99_ms_max:g} ms even at {RATE_MAX:,} orders/s: lower it",
+        raise invalid_input(
+            f"--p99-ms: p99 is within {p99_ms_max:g} ms even at {RATE_MAX:,} orders/s: lower it"
         )
     return rate
 

@@ -39,7 +39,7 @@ from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.errors import RaytxError, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
@@ -207,9 +207,7 @@ def connected(plan: LoadPlan) -> Iterator[Client]:
         deployment = client.deployment
         unknown = settings.faults.keys() - deployment.app.by_service.keys()
         if unknown:
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"--fault: the app has no service {', '.join(sorted(unknown))}"
-            )
+            raise config_error(f"--fault: the app has no service {', '.join(sorted(unknown))}")
         if not deployment.owned:
             check_attached(plan, deployment.settings)
         yield client
@@ -311,7 +309,7 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
         problem = f"--transport: {where} over {running.transport}"
     else:
         return
-    raise DefiniteError(ErrorCode.CONFIG, f"{problem}: stop it with raytx down")
+    raise config_error(f"{problem}: stop it with raytx down")
 
 
 class ProgressView:

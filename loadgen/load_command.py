@@ -25,7 +25,7 @@ from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors
 from raytx.orchestrator.core.settings import Transport
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error, invalid_input
 
 if TYPE_CHECKING:
     from raytx.loadgen.load_plan import LoadPlan
@@ -220,9 +220,7 @@ class LoadCommand:
         if self.report is not None:
             check_library()
         if self.dry_run and (self.save or self.report):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, "--dry-run has no result to save: drop --save and --report"
-            )
+            raise invalid_input("--dry-run has no result to save: drop --save and --report")
         _check_writable(self.data, self.save, self.report)
 
     def _plan(self) -> LoadPlan:
@@ -280,10 +278,7 @@ class LoadCommand:
         )
         if table != TableFormat() and self.trace is None and self.arrivals is None:
             options = "--encoding, --decimal, --date-order, --time-unit, --sheet and --column"
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"{options} describe a table: give --trace or --arrivals, too",
-            )
+            raise invalid_input(f"{options} describe a table: give --trace or --arrivals, too")
         return table
 
     def _run(self, plan: LoadPlan) -> None:
@@ -351,9 +346,8 @@ def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
             or not path.parent.is_dir()
             or not os.access(path if path.exists() else path.parent, os.W_OK)
         ):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"{option}: {path} cannot be written: name a file in a writable directory",
+            raise invalid_input(
+                f"{option}: {path} cannot be written: name a file in a writable directory"
             )
 
 
@@ -361,9 +355,7 @@ def _save(summary: Summary, path: Path) -> None:
     try:
         path.write_text(json.dumps(summary.to_json()) + "\n", encoding="utf-8")
     except OSError as error:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"--save: {path} cannot be written: {error.strerror}"
-        ) from None
+        raise invalid_input(f"--save: {path} cannot be written: {error.strerror}") from None
 
 
 def _report(summary: Summary, path: Path) -> None:
@@ -393,9 +385,8 @@ def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:
             service, failure, number = found.groups() if found else ("", "", "")
             value = int(number) if number.isdigit() else float(number)
         except ValueError:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"--fault: {text!r} is not like payment.decline=0.05 (service.failure=number)",
+            raise config_error(
+                f"--fault: {text!r} is not like payment.decline=0.05 (service.failure=number)"
             ) from None
         faults.setdefault(service, {})[failure] = value
     return faults
@@ -405,9 +396,7 @@ def parse_share(text: str | None) -> Decimal | None:
     try:
         return None if text is None else Decimal(text)
     except InvalidOperation:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"--stock-share: {text!r} is not a number such as 0.9"
-        ) from None
+        raise invalid_input(f"--stock-share: {text!r} is not a number such as 0.9") from None
 
 
 def parse_search(
@@ -420,10 +409,7 @@ def parse_search(
             STEP_WARM_UP_S if warm_up_s is None else warm_up_s,
         )
     if p99_ms is not None:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            "--p99-ms is the bound of --find-capacity: give that too, or drop it",
-        )
+        raise invalid_input("--p99-ms is the bound of --find-capacity: give that too, or drop it")
     return None, warm_up_s or 0.0
 
 
@@ -438,7 +424,7 @@ def parse_columns(texts: list[str]) -> dict[str, str]:
                 f"--column: {text!r} is not like CustomerID=Kunde; before the = must be one of "
                 f"{', '.join(known.values())}"
             )
-            raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+            raise invalid_input(message)
         found[known[plain_name(wanted)]] = name.strip()
     return found
 

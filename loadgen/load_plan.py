@@ -27,7 +27,7 @@ from raytx.orchestrator.admin.number_text import plain_number
 from raytx.orchestrator.cli.options import app_path
 from raytx.orchestrator.core.settings import Settings, Transport, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.run_all import Plan, find_sagas
@@ -87,7 +87,7 @@ class LoadPlan:
             PlanText.parse(self.chaos).plan(["log", "shard-0"], has_files=has_files)
         checks = self._workload_problems, self._stock_problems, self._loop_problems, self._conflicts
         if problems := [problem for check in checks for problem in check()]:
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problems[0])
+            raise invalid_input(problems[0])
 
     def _workload_problems(self) -> Iterator[str]:
         is_shop = self.workload in list(OrderProfile)
@@ -322,10 +322,9 @@ def app_for(
 def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
     trace.check_has_orders()
     if len(trace.baskets) < plan.processes:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
+        raise invalid_input(
             f"--processes: {plan.processes} cannot share the {len(trace.baskets)} orders "
-            "of the trace: lower it",
+            "of the trace: lower it"
         )
     baskets = trace.baskets if plan.of == 1 else trace.baskets.part(plan.index, plan.of)
     matched: Sequence[Return] = ()
@@ -351,10 +350,9 @@ def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
     app, path, names = find_sagas(Plan(workload, chosen))
     if len(names) != 1:
         examples = ", ".join(names) or "no saga"
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"--workload: {workload} is an app with examples for {examples}: "
-            "name one as MODULE:SAGA",
+            "name one as MODULE:SAGA"
         )
     return app, path, names[0]
 

@@ -389,3 +389,13 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
     ),
 }
+
+
+def invalid_input(message: str) -> DefiniteError:
+    """Make an E_INVALID_INPUT error, whose message names the field and says what to do."""
+    return DefiniteError(ErrorCode.INVALID_INPUT, message)
+
+
+def config_error(message: str) -> DefiniteError:
+    """Make an E_CONFIG error, whose message names the setting and says what to do."""
+    return DefiniteError(ErrorCode.CONFIG, message)

@@ -26,7 +26,7 @@ from pydantic import SecretStr
 from raytx.actors.models import Identifier, RefusalCode
 from raytx.actors.service import Refused, State
 from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent, confirmation
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 
 URL_VARIABLE, SENDER_VARIABLE = "RAYTX_SMTP_URL", "RAYTX_SMTP_FROM"
 # For each reply of the server. RFC 5321, 4.5.3.2.6, asks for this long after the end of the data:
@@ -94,19 +94,15 @@ class MailServer:
         except ValueError:
             is_valid = False
         if not is_valid:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"{URL_VARIABLE} must be smtp://USER:PASSWORD@HOST:PORT or smtps://...",
+            raise config_error(
+                f"{URL_VARIABLE} must be smtp://USER:PASSWORD@HOST:PORT or smtps://..."
             )
         if not unquote(parts.netloc.rpartition("@")[0]).isascii():
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"the user and password in {URL_VARIABLE} must be ASCII"
-            )
+            raise config_error(f"the user and password in {URL_VARIABLE} must be ASCII")
         if not _mailbox(self._sender):
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"set {SENDER_VARIABLE} to the address that messages come from, such as "
-                "orders@example.org",
+                "orders@example.org"
             )
 
     def send(self, address: str, subject: str, text: str, message_id: str) -> Refused | None:

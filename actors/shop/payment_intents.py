@@ -26,7 +26,7 @@ from pydantic import SecretStr
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
 from raytx.orchestrator.core.retry import CALL_MS_MAX
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
     UnknownEffectError,
@@ -86,23 +86,23 @@ class PaymentIntents:
             DefiniteError: E_CONFIG, naming the environment variable.
         """
         if find_spec("httpx2") is None:
-            raise _config_error("payments need httpx2: pip install 'raytx[http]'")
+            raise config_error("payments need httpx2: pip install 'raytx[http]'")
         if not self._url:
-            raise _config_error(f"set {URL_VARIABLE} to the payment provider's URL")
+            raise config_error(f"set {URL_VARIABLE} to the payment provider's URL")
         parts = urlsplit(self._url if is_http_url(self._url) else "")
         is_private = parts.scheme == "https" or is_local_host(parts.hostname or "")
         # The secret key takes the header that a login would need
         if not is_private or "@" in parts.netloc:
-            raise _config_error(
+            raise config_error(
                 f"{URL_VARIABLE} must begin with https:// and a host, without a password; "
                 "http:// is for a provider on this machine"
             )
         configured_proxy()
         key = self._secret_key.get_secret_value()
         if not key:
-            raise _config_error(f"set {KEY_VARIABLE} to your secret key at the payment provider")
+            raise config_error(f"set {KEY_VARIABLE} to your secret key at the payment provider")
         if not (key.isascii() and key.isprintable()) or " " in key:
-            raise _config_error(f"{KEY_VARIABLE} must be one word of letters, digits and signs")
+            raise config_error(f"{KEY_VARIABLE} must be one word of letters, digits and signs")
 
     async def authorize(
         self, key: str, amount_minor: int, currency: str, card_token: SecretStr
@@ -355,7 +355,3 @@ def _id_of(found: Mapping[str, Any]) -> str:
     if not isinstance(found_id, str) or not found_id.replace("_", "").isalnum():
         raise UnknownEffectError("an answer has no id")
     return found_id
-
-
-def _config_error(problem: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.CONFIG, problem)

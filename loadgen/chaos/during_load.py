@@ -29,7 +29,7 @@ from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, Kil
 from raytx.loadgen.chaos.report import ChaosView, spread
 from raytx.loadgen.clients.arrivals import SECONDS_MAX
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,16 +53,14 @@ class PlanText:
             try:
                 values[name] = kinds[name](value)
             except (KeyError, ValueError):
-                raise DefiniteError(
-                    ErrorCode.INVALID_INPUT,
-                    f"--chaos: {part!r} is not like seed=7, seconds=30 or faults=kill+stop",
+                raise invalid_input(
+                    f"--chaos: {part!r} is not like seed=7, seconds=30 or faults=kill+stop"
                 ) from None
         parse_kinds(values.get("faults"), ON_ACTORS)
         found = cls(**values)
         if not 0 <= found.seconds <= SECONDS_MAX:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"--chaos: seconds must be from 0 to {SECONDS_MAX:,}; got {found.seconds}",
+            raise invalid_input(
+                f"--chaos: seconds must be from 0 to {SECONDS_MAX:,}; got {found.seconds}"
             )
         return found
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import cycle, islice
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 
 
 class Kind(StrEnum):
@@ -159,9 +159,7 @@ def make_plan(
     frequent = list(_frequent(draw, left_s, sorted(set(_WEIGHT) & set(kinds))))
     order = _spread(draw, frequent, rare)
     if not order:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"no fault fits into {budget_s:.0f} s: allow more time"
-        )
+        raise invalid_input(f"no fault fits into {budget_s:.0f} s: allow more time")
     victims = _victims(draw, actors)
     steps = (_step(draw, number, kind, actors, victims) for number, kind in enumerate(order, 1))
     return Plan(seed, tuple(steps))
@@ -238,10 +236,9 @@ def _disk_step(draw: random.Random, step: Step) -> Step:
 def refuse_file_faults(named: Collection[Kind]) -> None:
     """Raise E_INVALID_INPUT for faults that a deployment in PostgreSQL cannot have."""
     if found := sorted((DISK_KINDS | {Kind.FULL_DISK}).intersection(named)):
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
+        raise invalid_input(
             f"faults: {', '.join(found)} need database files, and --data names PostgreSQL: drop "
-            "them, or name a directory",
+            "them, or name a directory"
         )
 
 
@@ -253,8 +250,7 @@ def parse_kinds(text: str | None, allowed: Collection[Kind]) -> frozenset[Kind] 
     asked = [name.strip() for name in text.split(",")]
     unknown = [name for name in asked if name not in names]
     if unknown:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"faults: there is no {unknown[0]!r} here: name some of {', '.join(sorted(names))}",
+        raise invalid_input(
+            f"faults: there is no {unknown[0]!r} here: name some of {', '.join(sorted(names))}"
         )
     return frozenset(names[name] for name in asked)

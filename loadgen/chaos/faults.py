@@ -45,7 +45,7 @@ from raytx.loadgen.clients.history import History
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.record import POLL_S
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.processes import ProcessId, is_alive
@@ -58,7 +58,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 def choose_fault(options: ChaosOptions) -> Fault:
     """Return the run that the options ask for, or raise E_INVALID_INPUT if they conflict."""
     if conflict := _conflict(options):
-        raise DefiniteError(ErrorCode.INVALID_INPUT, conflict)
+        raise invalid_input(conflict)
     if options.failovers:
         return Failovers(options, options.failovers)
     if options.nodes:
@@ -176,10 +176,10 @@ def possible_kinds(options: ChaosOptions) -> frozenset[Kind]:
         return kinds - DISK_KINDS
     if Kind.FULL_DISK in kinds and not options.disk_mb:
         message = "full-disk needs a small file system: give --disk-mb 512"
-        raise DefiniteError(ErrorCode.CONFIG, message)
+        raise config_error(message)
     if named and kinds & DISK_KINDS and not has_strace():
         message = "strace is not installed: install it, or drop the faults that need it"
-        raise DefiniteError(ErrorCode.CONFIG, message)
+        raise config_error(message)
     return kinds if has_strace() else kinds - DISK_KINDS
 
 

@@ -17,7 +17,7 @@ from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, Kind, Step
 from raytx.loadgen.chaos.find_processes import Targets, send, wait_end
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.processes import ProcessId
 
@@ -186,10 +186,9 @@ def full_disk(directory: Path) -> Iterator[int]:
     """Fill the directory's file system while in the context; yield the number of bytes taken."""
     system = os.statvfs(directory)
     if system.f_blocks * system.f_frsize > FULL_BYTES_MAX:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"{directory} is on a file system of more than {FULL_BYTES_MAX >> 30} GB: "
-            "it is not filled",
+            "it is not filled"
         )
     with tempfile.NamedTemporaryFile(dir=directory, prefix="filler-") as filler:
         taken = 0
@@ -210,7 +209,7 @@ def small_disk(size_mb: int) -> Iterator[Path]:
         made = subprocess.run(mount, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
         if made.returncode:
             message = f"no tmpfs can be mounted here ({made.stderr.strip()}): run it as root"
-            raise DefiniteError(ErrorCode.CONFIG, message)
+            raise config_error(message)
         try:
             yield Path(where)
         finally:

@@ -19,7 +19,7 @@ from typing import Self
 import psutil
 
 from raytx.orchestrator.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 
 # Ray resources of the nodes that may run actors with a database, and shards
@@ -228,10 +228,9 @@ class SimulatedMachine:
         assert self._process.stdout is not None
         if (answer := self._process.stdout.readline().strip()) != "ready":
             self._process.communicate()
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"no machine can be simulated here ({answer}): install util-linux, and run it as "
-                "root or allow user namespaces",
+                "root or allow user namespaces"
             )
         (self._first,) = psutil.Process(self._process.pid).children()
         self.home = Path(f"/proc/{self._first.pid}/root{disk}")
@@ -332,10 +331,9 @@ def _ip(words: str, *more: str) -> None:
         ended = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed commands
     except FileNotFoundError:
         message = "partitions need the command ip: install iproute2"
-        raise DefiniteError(ErrorCode.CONFIG, message) from None
+        raise config_error(message) from None
     if ended.returncode:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"no network can be made here ({' '.join(command)}: {ended.stderr.strip()}): "
-            "run it as root",
+            "run it as root"
         )

@@ -27,7 +27,7 @@ from raytx.orchestrator.core.records import (
     Staged,
     Woken,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
@@ -99,9 +99,8 @@ def open_stores(data_dir: Path, app: App) -> Iterator[Stores]:
         for name, service in app.by_service.items():
             reader = stack.enter_context(closing(service.reader(place.read_service(name))))
             if not isinstance(reader, LedgerView):
-                raise DefiniteError(
-                    ErrorCode.CONFIG,
-                    f"service {name!r}: its reader shows no state, so it cannot be checked",
+                raise config_error(
+                    f"service {name!r}: its reader shows no state, so it cannot be checked"
                 )
             ledgers[name] = reader
         log = stack.enter_context(closing(LogReader(place.read_log())))

@@ -12,7 +12,7 @@ from typing import Final, Protocol, Self
 
 from raytx.loadgen.clients.arrival_file import read_recorded
 from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 
 NS: Final = 1_000_000_000
 RATE_MAX: Final = 1_000_000
@@ -56,11 +56,10 @@ class Arrivals:
 
     def __post_init__(self) -> None:
         if not (0 < self.rate_per_s <= RATE_MAX and 0 < self.duration_s <= SECONDS_MAX):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
+            raise invalid_input(
                 f"--rate must be above 0, at most {RATE_MAX:,} a second, and --duration with "
                 f"--warm-up above 0, at most {SECONDS_MAX:,} s; "
-                f"got {self.rate_per_s} and {self.duration_s}",
+                f"got {self.rate_per_s} and {self.duration_s}"
             )
 
     @property
@@ -193,4 +192,4 @@ def read_arrivals(
 
 
 def _invalid(path: Path, why: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, f"--arrivals: {path}: {why}")
+    return invalid_input(f"--arrivals: {path}: {why}")

@@ -31,7 +31,7 @@ from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, Outcome
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
 
 HISTORY_SCHEMA = 1
 BUFFERED_LINES_MAX = 512
@@ -354,9 +354,8 @@ class _Reading:
     def _close(self, line: Ok | Fail | Unknown) -> None:
         operation = self._open.pop(line.number, None)
         if operation is None:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"history: operation {line.number} of {self._process!r} ends, but has not begun",
+            raise invalid_input(
+                f"history: operation {line.number} of {self._process!r} ends, but has not begun"
             )
         operation.ended_ms, operation.ended_us = line.wall_ms, line.mono_us
         if isinstance(line, Ok):
@@ -384,18 +383,14 @@ def _lines(path: Path) -> Iterator[Line]:
             if not isinstance(line, Opened):
                 _refuse_torn(path, torn)
             elif line.schema > HISTORY_SCHEMA:
-                raise DefiniteError(
-                    ErrorCode.INVALID_INPUT, f"history: {path} has schema {line.schema}: upgrade"
-                )
+                raise invalid_input(f"history: {path} has schema {line.schema}: upgrade")
             torn = ()
             yield line
 
 
 def _refuse_torn(path: Path, torn: Sequence[Any]) -> None:
     if torn:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"history: line {torn[0]} of {path} cannot be read: {torn[1]}"
-        )
+        raise invalid_input(f"history: line {torn[0]} of {path} cannot be read: {torn[1]}")
 
 
 def _ends_torn(path: Path) -> bool:
@@ -492,6 +487,4 @@ def _touch(path: Path) -> None:
     try:
         path.touch(exist_ok=False)
     except OSError as error:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"--history: {error}; name a new file"
-        ) from None
+        raise invalid_input(f"--history: {error}; name a new file") from None

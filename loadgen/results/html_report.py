@@ -17,7 +17,7 @@ from hdrh.histogram import HdrHistogram
 
 from raytx.loadgen.results.schema import LoadResult
 from raytx.orchestrator.admin.number_text import plain_number
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error, invalid_input
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -81,9 +81,8 @@ def check_library() -> None:
     try:
         import matplotlib  # noqa: F401, ICN001, PLC0415 - an extra, and slow to import
     except ImportError:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            "--report needs matplotlib: pip install 'raytx[report]', or --save it for later",
+        raise config_error(
+            "--report needs matplotlib: pip install 'raytx[report]', or --save it for later"
         ) from None
 
 
@@ -116,9 +115,7 @@ def write_report(result: LoadResult, path: Path) -> None:
     try:
         path.write_text(page, encoding="utf-8")
     except OSError as error:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"--report: {path} cannot be written: {error.strerror}"
-        ) from None
+        raise invalid_input(f"--report: {path} cannot be written: {error.strerror}") from None
 
 
 def _where(result: LoadResult) -> list[str]:

@@ -9,7 +9,7 @@ from hdrh.histogram import HdrHistogram
 from pydantic import BaseModel, ConfigDict, StrictFloat, ValidationError, field_validator
 
 from raytx.orchestrator.core.saga import describe
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.values.json_documents import compression_of
 
 RESULT_SCHEMA: Final = 2
@@ -194,4 +194,4 @@ def _read_json(path: Path) -> Any:
 
 
 def _invalid(path: Path, problem: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, f"{path} {problem}")
+    return invalid_input(f"{path} {problem}")

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 
 BANK, APPEND, MIXED = "bank", "append", "mixed"
 SHOP_APP: Final = "raytx.actors.shop:app"
@@ -19,11 +19,11 @@ def example_app(
     option = "--serializable" if serializable else "--flow" if flow else ""
     if option and (workload == BANK or ":" in workload):
         message = f"{option} is for the shop and for append, not for {workload}: drop it"
-        raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+        raise invalid_input(message)
     # Every app with lists has the flow, so --flow only selects transactions there
     if chosen and (serializable or (flow and workload != APPEND)):
         message = f"{option} chooses an example app: drop it, or drop --app"
-        raise DefiniteError(ErrorCode.INVALID_INPUT, message)
+        raise invalid_input(message)
     if chosen:
         return chosen
     if workload == BANK:

@@ -38,7 +38,7 @@ from raytx.loadgen.tables.table import (
 )
 from raytx.loadgen.tables.times import is_date
 from raytx.loadgen.workloads.baskets import Baskets, Line
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
 # Standard names of the columns (those of "Online Retail"), with other names that files use, such
 # as those of "Online Retail II"
@@ -126,12 +126,11 @@ class Trace:
             + (f", such as {self.bad[0]}" if reason == Skipped.BAD_ROW else "")
             for reason, rows in self.skipped.most_common()
         )
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
+        raise invalid_input(
             f"trace: it has no order that can be placed, since all {self.rows:,} rows are left "
             f"out: {causes}. Change these cells, or choose another column by --column"
             if self.rows
-            else "trace: it has no rows below its header",
+            else "trace: it has no rows below its header"
         )
 
 
@@ -171,7 +170,7 @@ def read_trace(
                     if orders_max is not None and sorter.has_whole(orders_max):
                         break
     except FileNotFoundError:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"trace: there is no file {path}") from None
+        raise invalid_input(f"trace: there is no file {path}") from None
     except TableError as error:
         raise DefiniteError(ErrorCode.TRACE_ROW, f"trace: {path}: {error}") from None
     except READ_ERRORS as error:
@@ -180,9 +179,7 @@ def read_trace(
             if sorter is not None and sorter.trace.rows
             else "from its start"
         )
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"trace: {path} cannot be read {where}: {error}"
-        ) from None
+        raise invalid_input(f"trace: {path} cannot be read {where}: {error}") from None
     return sorter.finish()
 
 

@@ -16,7 +16,7 @@ from itertools import accumulate
 from typing import Protocol
 
 from raytx.loadgen.workloads.baskets import Baskets, Line
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 
 SKUS = 3_659
 CUSTOMERS = 4_334
@@ -237,8 +237,5 @@ def parse_lines(text: str | None) -> LineRange | None:
     found = _LINE_RANGE.fullmatch(text)
     least, most = (int(found[1]), int(found[2] or found[1])) if found else (0, 0)
     if not 1 <= least <= most <= LINES_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"--lines: {text!r} is not a range such as 1-3, from 1 to {LINES_MAX}",
-        )
+        raise invalid_input(f"--lines: {text!r} is not a range such as 1-3, from 1 to {LINES_MAX}")
     return LineRange(least, most)

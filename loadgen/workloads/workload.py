@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 from raytx.actors.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
 PLACE_ORDER, RETURN_ITEMS, OPEN_BOOKS = "place_order", "return_items", "open_books"
 # Lines of one seed data transaction
@@ -138,7 +138,7 @@ class Workload:
         stock_share: Decimal | None = None,
     ) -> None:
         if not len(baskets):
-            raise DefiniteError(ErrorCode.INVALID_INPUT, "there is no order to place")
+            raise invalid_input("there is no order to place")
         self.baskets, self.orders, self.run, self.matched = baskets, orders, run, returns
         self.round = len(baskets)
         self.demand = baskets.demand(orders)

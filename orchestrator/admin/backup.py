@@ -19,7 +19,7 @@ import msgspec
 
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.deploy.code_copy import FOLDER, fetch_code, pack_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.contents import digest_of
@@ -255,12 +255,11 @@ def copy_deployment(
         before = _audited(source, app, "FROM")
         left_out = own_tables_of(app)
         if left_out and not tables_match and (before.open or not _same_tables(source, target)):
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"the copy would leave out {' and '.join(left_out)}. With tables of another moment "
                 "than its ledger, steps would be applied or rolled back twice. Restore those "
                 "tables in the database of TO as they were at the last commit of FROM, then "
-                "confirm that with --tables-match",
+                "confirm that with --tables-match"
             )
         with loaded(source, draft, lambda kind: progress(f"copying {kind}")):
             progress("comparing every row")

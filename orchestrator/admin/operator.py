@@ -13,7 +13,7 @@ from raytx.orchestrator.client.handle import OutcomeKind
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.core.records import Act, Pauses, StoredTransaction
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
@@ -145,9 +145,7 @@ class Operator:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
         if not reason.strip():
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, "reason: say how the step was finished by hand"
-            )
+            raise invalid_input("reason: say how the step was finished by hand")
         (selected,) = self.select([transaction])
         handle = self._send(ActKind.RESOLVE, selected, who=who, reason=reason, step=step)
         return self._result(ActKind.RESOLVE, selected, handle, self._timeout_s)
@@ -200,7 +198,7 @@ class Operator:
         self, kind: ActKind, selection: Selection, who: str, reason: str, *, dry_run: bool
     ) -> list[ActionResult]:
         if (problem := check_act(who, reason)) is not None:
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         selected = self.select(selection)
         if dry_run:
             return [
@@ -271,7 +269,7 @@ class Operator:
         elif kind is ActKind.PAUSE and not reason.strip():
             problem = "reason: a pause needs a reason"
         if problem is not None:
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         self._check_name(kind, saga, service)
 
     def _check_name(self, kind: ActKind, saga: str | None, service: str | None) -> None:
@@ -303,9 +301,7 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
         ]
     texts = dict.fromkeys(selection)
     if len(texts) > IDS_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"at most {IDS_MAX} ids at once; got {len(texts)}"
-        )
+        raise invalid_input(f"at most {IDS_MAX} ids at once; got {len(texts)}")
     ids = list(dict.fromkeys(map(log.identify, texts)))
     stored = {one.begun.transaction: one for one in log.load([], ids)}
     return [

@@ -24,7 +24,7 @@ from raytx.orchestrator.cli.options import (
     parse_data,
 )
 from raytx.orchestrator.cli.output import Typed, print_note, print_result, report_errors
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
@@ -137,9 +137,7 @@ def copy(
         place = existing(source)
         Typed.data = place.data
         if app is None and place.record() is None:
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"--app: {place.data} does not name an app; the audit needs one"
-            )
+            raise config_error(f"--app: {place.data} does not name an app; the audit needs one")
         made = copy_deployment(
             place,
             place_at(target),

@@ -30,7 +30,7 @@ from raytx.orchestrator.cli.output import (
 from raytx.orchestrator.core.settings import LogLevel, Settings, make_settings
 from raytx.orchestrator.deploy import start_stop
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import did_you_mean
@@ -125,19 +125,18 @@ def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) 
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
         if not equals:
-            raise DefiniteError(ErrorCode.CONFIG, f"--set: {assignment!r} is not NAME=VALUE")
+            raise config_error(f"--set: {assignment!r} is not NAME=VALUE")
         name = name.strip()
         if name not in Settings.model_fields:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"--set: there is no setting {name!r}{did_you_mean(name, Settings.model_fields)}",
+            raise config_error(
+                f"--set: there is no setting {name!r}{did_you_mean(name, Settings.model_fields)}"
             )
         try:
             values[name] = json.loads(text)
         except json.JSONDecodeError as error:
             if text.lstrip()[:1] in {"{", "["}:
-                raise DefiniteError(
-                    ErrorCode.CONFIG, f"--set: {name}: not JSON: {error.msg}, column {error.colno}"
+                raise config_error(
+                    f"--set: {name}: not JSON: {error.msg}, column {error.colno}"
                 ) from None
             values[name] = text
     return make_settings(**values)

@@ -35,7 +35,7 @@ from raytx.orchestrator.cli.output import (
     print_result,
     report_errors,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
@@ -263,24 +263,16 @@ def _operator(data: Path, timeout_s: float) -> Iterator[Operator]:
 
 def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection:
     if ids and filters.given:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"{filters.given[0]}: give either ids or filters"
-        )
+        raise invalid_input(f"{filters.given[0]}: give either ids or filters")
     if not ids and not filters.given:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            "give transaction ids, or a filter such as --parked or --state open",
-        )
+        raise invalid_input("give transaction ids, or a filter such as --parked or --state open")
     return ids or filters.query(limit=limit)
 
 
 def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
     """Ask for confirmation and return the ids, so that later matches are not affected."""
     if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            "not confirmed, nothing was changed (--dry-run lists the transactions)",
-        )
+        raise invalid_input("not confirmed, nothing was changed (--dry-run lists the transactions)")
     return [one.transaction for one in found]
 
 

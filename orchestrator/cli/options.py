@@ -14,7 +14,7 @@ import typer
 
 from raytx.orchestrator.cli.output import Typed, print_note, report_errors
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -34,10 +34,9 @@ def parse_data(text: str | Path) -> Path:
     with report_errors(as_json="--json" in sys.argv):
         is_typed = url != os.environ.get("RAYTX_DATA") or any(url in word for word in sys.argv)
         if is_typed and has_password(url):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
+            raise invalid_input(
                 "URL: other users can read a password on a command line: put the URL into "
-                "RAYTX_DATA, or the password into PGPASSWORD or ~/.pgpass",
+                "RAYTX_DATA, or the password into PGPASSWORD or ~/.pgpass"
             )
         return place_at(url).path
 
@@ -135,18 +134,16 @@ class Filters:
     def query(self, **more: Any) -> TransactionQuery:
         """Build the query; prints a note if a time read as UTC may have been meant as local."""
         if self.until is not None and self.older_than is not None:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                "--until and --older-than both set the latest start time: use only one of them",
+            raise invalid_input(
+                "--until and --older-than both set the latest start time: use only one of them"
             )
         until_ms = parse_time("--until", self.until, last=True)
         if self.older_than is not None:
             until_ms = time.time_ns() // 1_000_000 - parse_age("--older-than", self.older_than)
         state = self.state.lower() if self.state else None
         if state not in {*STATES, "open", None}:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"--state must be one of {', '.join(STATES)}, open; got {self.state!r}",
+            raise invalid_input(
+                f"--state must be one of {', '.join(STATES)}, open; got {self.state!r}"
             )
         print_note(utc_remark("--since", self.since) or utc_remark("--until", self.until))
         since_ms = parse_time("--since", self.since)
@@ -186,10 +183,9 @@ def existing(data: Path) -> Place:
 def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
     """Return `--working-dir` (or ""), rejecting it if the deployment cannot use it."""
     if working_dir and not on_cluster:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
+        raise invalid_input(
             "--working-dir: only a deployment with --address and a postgresql:// URL uses it; "
-            "omit it, and start the deployment in that folder",
+            "omit it, and start the deployment in that folder"
         )
     return str(working_dir or "")
 

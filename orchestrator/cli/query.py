@@ -9,7 +9,7 @@ import typer
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, print_result, report_errors
 from raytx.orchestrator.core.saga import NAME
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.values.json_documents import read_document
 
 Timeout = Annotated[
@@ -73,9 +73,7 @@ def parse_object(text: str, argument: str, example: str) -> dict[str, Any]:
     except DefiniteError as error:
         raise DefiniteError(error.code, f"{argument}: {error.message}") from None
     if not isinstance(found, dict):
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"{argument}: write an object, such as '{example}'"
-        )
+        raise invalid_input(f"{argument}: write an object, such as '{example}'")
     return found
 
 
@@ -88,9 +86,7 @@ def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
         if words and not (len(words) > 1 and NAME.fullmatch(words[0])):
             request = parse_object(words.pop(0), "JSON", '{"account": "13047"}')
         if len(words) == 1:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"NAME: the query for service {words[0]!r} is missing"
-            )
+            raise invalid_input(f"NAME: the query for service {words[0]!r} is missing")
         counts[label := f"{service}.{name}"] += 1
         queries[label if counts[label] == 1 else f"{label}.{counts[label]}"] = (
             service,

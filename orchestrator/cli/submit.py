@@ -31,7 +31,13 @@ from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG
 from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, describe
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    invalid_input,
+)
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -279,7 +285,7 @@ def _check(
         except (OSError, EOFError, lzma.LZMAError) as error:
             raise _unreadable(file, error) from None
     if not count:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{file}: the file has no transaction")
+        raise invalid_input(f"{file}: the file has no transaction")
     return count
 
 
@@ -318,7 +324,7 @@ def _open_twice(file: Path) -> Iterator[IO[bytes]]:
 
 
 def _unreadable(file: Path, error: Exception) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, f"{file} cannot be read: {error}")
+    return invalid_input(f"{file} cannot be read: {error}")
 
 
 class Submission(NamedTuple):
@@ -371,7 +377,7 @@ def read_submissions(
 
 def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     if not isinstance(value, dict):
-        raise _invalid_input(f"expected an object, not {_kind(value)}")
+        raise invalid_input(f"expected an object, not {_kind(value)}")
     if "input" not in value or not value.keys() <= set(MEMBERS):
         saga = app.saga(default)
         _check_bare_input(value, saga.input)
@@ -380,19 +386,19 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         try:
             found = Submission(line, **dict(_Envelope.model_validate({"saga": default} | value)))
         except ValidationError as error:
-            raise _invalid_input(describe(error)) from None
+            raise invalid_input(describe(error)) from None
         saga = app.saga(found.saga)
     _check_names(found.input, saga)
     try:
         found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
         _check_input(saga, found.input)
     except ValidationError as error:
-        raise _invalid_input(
+        raise invalid_input(
             f"{saga.name}: {_hint(error, found.input) or describe(error)}"
         ) from None
     except TypeError as error:
         # Of one of the app's validators; `Saga.encode_input` treats it the same way
-        raise _invalid_input(f"{saga.name}: TypeError: {error}") from None
+        raise invalid_input(f"{saga.name}: TypeError: {error}") from None
     return found
 
 
@@ -414,7 +420,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     meant = {name: near for name in unknown if (near := _near(name, MEMBERS, _ratio_needed(model)))}
     for name, near in meant.items():
         if name != near:
-            raise _invalid_input(f'unknown member "{field_name([name])}": write {near}')
+            raise invalid_input(f'unknown member "{field_name([name])}": write {near}')
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (
@@ -422,7 +428,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
             if other
             else 'the member "input" is missing'
         )
-        raise _invalid_input(f"{problem}: {_EXPECTED_FORM}")
+        raise invalid_input(f"{problem}: {_EXPECTED_FORM}")
 
 
 def _check_names(data: dict[str, Any], saga: Saga) -> None:
@@ -433,9 +439,7 @@ def _check_names(data: dict[str, Any], saga: Saga) -> None:
     absent = {name for name in known if name not in data}
     for name in islice((name for name in data if name not in known), _COMPARED_MAX):
         if near := _near(name, absent, _ratio_needed(saga.input)):
-            raise _invalid_input(
-                f'{saga.name}: unknown member "{field_name([name])}": write {near}'
-            )
+            raise invalid_input(f'{saga.name}: unknown member "{field_name([name])}": write {near}')
 
 
 def _hint(error: ValidationError, data: dict[str, Any]) -> str:
@@ -521,10 +525,6 @@ def _ambiguity(key: str) -> str:
 def _kind(value: Any) -> str:
     kinds = {list: "a list", str: "a string", bool: "true or false", type(None): "null"}
     return kinds.get(type(value), "a number")
-
-
-def _invalid_input(problem: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, problem)
 
 
 def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:

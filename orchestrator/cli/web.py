@@ -19,7 +19,7 @@ import typer
 from raytx.orchestrator.cli.options import DATA_DEFAULT, AppPath, Data, app_path, existing
 from raytx.orchestrator.cli.output import report_errors
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 
@@ -293,10 +293,9 @@ def _token(file: Path | None, host: str) -> str | None:
     """The token that requests need; only a loopback address may go without one."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
     if token is None and not is_loopback(host):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"--host {host}: other machines reach this address, so requests need a token; give "
-            f"--token-file, or set {TOKEN_VARIABLE}",
+            f"--token-file, or set {TOKEN_VARIABLE}"
         )
     return token
 
@@ -307,9 +306,9 @@ def _secret(option: str, file: Path | None, variable: str) -> str | None:
     try:
         text = file.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise DefiniteError(ErrorCode.CONFIG, f"{option}: {file} cannot be read: {error}") from None
+        raise config_error(f"{option}: {file} cannot be read: {error}") from None
     if not text:
-        raise DefiniteError(ErrorCode.CONFIG, f"{option}: {file} is empty")
+        raise config_error(f"{option}: {file} is empty")
     return text
 
 
@@ -322,9 +321,7 @@ def _webhooks(given: list[str]) -> dict[str, str]:
         if not equals or not saga.isidentifier():
             saga, url = "*", text
         if saga in urls:
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"--webhook: two URLs for {'all sagas' if saga == '*' else saga}"
-            )
+            raise config_error(f"--webhook: two URLs for {'all sagas' if saga == '*' else saga}")
         urls[saga] = url
     return urls
 
@@ -333,23 +330,20 @@ def check_packages(command: str, names: Iterable[str]) -> None:
     """Raise E_CONFIG unless the packages of the command's extra are installed."""
     missing = [name for name in names if importlib.util.find_spec(name) is None]
     if missing:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"raytx {command} needs {', '.join(missing)}: pip install 'raytx[{command}]'",
+        raise config_error(
+            f"raytx {command} needs {', '.join(missing)}: pip install 'raytx[{command}]'"
         )
 
 
 def check_certificate(certificate: Path | None, private_key: Path | None) -> None:
     if certificate is None:
         if private_key is not None:
-            raise DefiniteError(ErrorCode.CONFIG, "--private-key: give its --certificate too")
+            raise config_error("--private-key: give its --certificate too")
         return
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, private_key)
     except (OSError, ssl.SSLError) as error:
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"--certificate, --private-key: they cannot be used: {error}"
-        ) from None
+        raise config_error(f"--certificate, --private-key: they cannot be used: {error}") from None
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -357,9 +351,8 @@ def listen(host: str, port: int) -> socket.socket:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family)
     except OSError as error:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"--host {host} --port {port}: {error.strerror or error}; choose another port",
+        raise config_error(
+            f"--host {host} --port {port}: {error.strerror or error}; choose another port"
         ) from None
 
 

@@ -41,6 +41,8 @@ from raytx.orchestrator.errors import (
     IndefiniteError,
     OverloadedError,
     RaytxError,
+    config_error,
+    invalid_input,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
@@ -263,9 +265,9 @@ class Client:
         """
         key, transaction = _checked_identity(key, transaction)
         if problem := check_item(item):
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         if not isinstance(sender, str) or not is_encodable(sender):
-            raise DefiniteError(ErrorCode.INVALID_INPUT, "sender: must be text")
+            raise invalid_input("sender: must be text")
         if timeout_s is not None:
             _check_timeout(timeout_s)
         name, payload = _encoded_event(event, body)
@@ -332,10 +334,9 @@ class Client:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
         """
         if not isinstance(queries, Mapping) or not 1 <= len(queries) <= SNAPSHOT_QUERIES_MAX:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
+            raise invalid_input(
                 f"queries: must be a dict of 1 to {SNAPSHOT_QUERIES_MAX} queries, such as "
-                '{"total": ("bank", "total", {})}',
+                '{"total": ("bank", "total", {})}'
             )
         checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
         _check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
@@ -366,7 +367,7 @@ class Client:
         """
         _checked_identity(None, transaction)
         if (problem := check_act(who, reason, step)) is not None:
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         at_ms = time.time_ns() // 1_000_000
         return self._connection.request(
             "",
@@ -399,9 +400,7 @@ class Client:
         if service not in services:
             raise unknown_name("service", str(service), services)
         if not isinstance(name, str) or not is_encodable(name):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"name: {name!r} is not the name of a query"
-            )
+            raise invalid_input(f"name: {name!r} is not the name of a query")
         return SnapshotQuery(service, name, _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX))
 
     def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
@@ -410,10 +409,9 @@ class Client:
             or not isinstance(query, tuple | list)
             or len(query) not in (2, 3)
         ):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
+            raise invalid_input(
                 f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a name for "
-                "(service, query) or (service, query, request)",
+                "(service, query) or (service, query, request)"
             )
         return self._checked_query(*query)
 
@@ -437,7 +435,7 @@ class Client:
             return self._current_traceparent() if self._current_traceparent is not None else ""
         problem = problem_of(traceparent)
         if problem is not None:
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         return str(parse(traceparent))
 
     def close(self) -> None:
@@ -488,10 +486,9 @@ def connect(
         IndefiniteError: E_UNREACHABLE.
     """
     if module := app_module_being_loaded():
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"{module} calls connect() when it is imported, but every process of the deployment "
-            'imports it for its app: move that call under `if __name__ == "__main__":`',
+            'imports it for its app: move that call under `if __name__ == "__main__":`'
         )
     directory, (app_path, found) = named_directory(data), named_app(app)
     until_s = time.monotonic() + END_S_MAX
@@ -537,18 +534,16 @@ def _current_traceparent_reader() -> Callable[[], str]:
 def _checked_wait(wait: int | timedelta) -> int:
     wait_ms = in_ms(wait)
     if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}",
+        raise invalid_input(
+            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}"
         )
     return wait_ms
 
 
 def _check_timeout(timeout_s: float) -> None:
     if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
+        raise invalid_input(
+            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}"
         )
 
 
@@ -568,9 +563,7 @@ def _encoded(what: str, data: Any, bytes_max: int) -> bytes:
     try:
         payload = encode_plain({} if data is None else as_python(data))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"{what}: {type(error).__name__}: {error}"
-        ) from None
+        raise invalid_input(f"{what}: {type(error).__name__}: {error}") from None
     _check_size(what, len(payload), bytes_max)
     return payload
 
@@ -591,14 +584,12 @@ def _checked_key(key: str) -> str:
 
 def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, str]:
     if (key is None) == (transaction is None):
-        raise DefiniteError(ErrorCode.INVALID_INPUT, "give either key or transaction")
+        raise invalid_input("give either key or transaction")
     if transaction is None:
         assert key is not None
         return _checked_key(key), ""
     if not is_id(transaction):
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, "transaction: an id is 32 lower-case hexadecimal digits"
-        )
+        raise invalid_input("transaction: an id is 32 lower-case hexadecimal digits")
     return "", transaction
 
 

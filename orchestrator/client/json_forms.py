@@ -17,7 +17,7 @@ from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.records import LoggedStep, StoredTransaction
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.core.tx import Target
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.user_code import fresh_context
@@ -156,7 +156,7 @@ def _read_exactly(what: str, model: type[BaseModel], document: Any) -> BaseModel
     try:
         return run(read, run(exact_input, model, document, read))
     except ValidationError as error:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{what}: {describe(error)}") from None
+        raise invalid_input(f"{what}: {describe(error)}") from None
 
 
 def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Saga]:

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import is_url
@@ -26,10 +26,9 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     if isinstance(app, App):
         return _path_of(app), app
     if not isinstance(app, str):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             "app: must be an App or a string such as 'package.module:attribute', not "
-            f"{type(app).__name__}",
+            f"{type(app).__name__}"
         )
     module, _, attribute = app.partition(":")
     main = sys.modules[MAIN]
@@ -94,10 +93,9 @@ def _path_of(app: App) -> str:
         if value is app
     ]
     if not candidates:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             "app: actors import it by name, but it has none: assign it to a variable at the top "
-            "level of a module",
+            "level of a module"
         )
     parts = [
         *(type(service).__module__ for service in app.services),
@@ -119,9 +117,8 @@ def _importable(module: ModuleType) -> str:
         return module.__name__
     name = _name_of(module)
     if name is None:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"app: actors cannot import code that was typed or piped into Python: {_REMEDY}",
+        raise config_error(
+            f"app: actors cannot import code that was typed or piped into Python: {_REMEDY}"
         )
     return name
 

@@ -19,7 +19,7 @@ from raytx.orchestrator.console.pages import Site
 from raytx.orchestrator.console.queries import ACTION_STATES, BULK_ACTIONS, Brief, filters_of
 from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.core.ids import is_id
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
 
 # In one action
 TRANSACTIONS_MAX = 500
@@ -199,28 +199,24 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
     texts = {field: fields.get(field, "") for field in ("step", "saga", "service")}
     for field, text in texts.items():
         if len(text) > NAME_LENGTH_MAX or not text.isprintable():
-            raise _invalid(f"{field}: at most {NAME_LENGTH_MAX} printable characters")
+            raise invalid_input(f"{field}: at most {NAME_LENGTH_MAX} printable characters")
     if name not in NAMES:
-        raise _invalid(f"act: choose one of {', '.join(NAMES)}")
+        raise invalid_input(f"act: choose one of {', '.join(NAMES)}")
     if name in _PAUSES:
         if bool(texts["saga"]) == bool(texts["service"]):
-            raise _invalid(f"{name}: name either a saga or a service")
+            raise invalid_input(f"{name}: name either a saga or a service")
         return Action(name, saga=texts["saga"], service=texts["service"])
     transactions = tuple(dict.fromkeys(ids))
     most = 1 if name == "resolve" else TRANSACTIONS_MAX
     if not transactions:
-        raise _invalid(f"{name}: no transaction was selected, or none in a suitable state")
+        raise invalid_input(f"{name}: no transaction was selected, or none in a suitable state")
     if len(transactions) > most:
-        raise _invalid(f"{name}: at most {most} at a time")
+        raise invalid_input(f"{name}: at most {most} at a time")
     if not all(map(is_id, transactions)):
-        raise _invalid("id: the id of a transaction has 32 hexadecimal digits")
+        raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
     if name == "resolve" and not texts["step"]:
-        raise _invalid("resolve: name the step")
+        raise invalid_input("resolve: name the step")
     return Action(name, transactions, step=texts["step"] if name == "resolve" else "")
-
-
-def _invalid(message: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, message)
 
 
 def _local_path(target: str) -> str:

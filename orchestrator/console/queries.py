@@ -19,7 +19,7 @@ from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.records import Pause, StoredTransaction
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
@@ -274,19 +274,19 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     texts = {name: values.get(name, "").strip() for name in _TEXTS}
     for name, text in texts.items():
         if len(text) > TEXT_LENGTH_MAX:
-            raise _invalid(f"{name}: at most {TEXT_LENGTH_MAX} characters")
+            raise invalid_input(f"{name}: at most {TEXT_LENGTH_MAX} characters")
     after = values.get("after", "")
     flags = {name: values.get(name, "") for name in ("parked", "sleeping")}
     limit = values.get("limit", "") or str(LIMIT_DEFAULT)
     if after and not is_id(after):
-        raise _invalid("after: enter the id of a transaction, 32 hexadecimal digits")
+        raise invalid_input("after: enter the id of a transaction, 32 hexadecimal digits")
     for name, text in flags.items():
         if text and text not in _CHOICES:
-            raise _invalid(f"{name}: enter yes or no")
+            raise invalid_input(f"{name}: enter yes or no")
     if not (
         limit.isdecimal() and len(limit) <= len(str(LIMIT_MAX)) and 1 <= int(limit) <= LIMIT_MAX
     ):
-        raise _invalid(f"limit: enter a number from 1 to {LIMIT_MAX}")
+        raise invalid_input(f"limit: enter a number from 1 to {LIMIT_MAX}")
     texts["state"] = texts["state"].lower()
     return Filters(**texts, **flags, after=after, limit=int(limit))
 
@@ -304,7 +304,3 @@ def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> i
         local = datetime.fromtimestamp(at_ms // 1_000, UTC).replace(tzinfo=zone_of(zone))
         at_ms = round(local.timestamp()) * 1_000 + at_ms % 1_000
     return max(at_ms, 0)
-
-
-def _invalid(message: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, message)

@@ -21,7 +21,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 
 SESSION_S = 12 * 3_600
@@ -231,9 +231,7 @@ class Guard:
 def checked_name(text: str) -> str:
     name = text.strip()
     if not name or len(name) > NAME_LENGTH_MAX or not name.isprintable():
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"name: enter 1 to {NAME_LENGTH_MAX} printable characters"
-        )
+        raise invalid_input(f"name: enter 1 to {NAME_LENGTH_MAX} printable characters")
     return name
 
 

@@ -27,7 +27,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.import_path import CODE_MANIFEST, CODE_PATH, code_path, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place, directory_errors
@@ -164,9 +164,8 @@ class CodeCopier:
             encoded = self._answer.read()
         code = self._process.wait()
         if not encoded:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"app: the process that imports it ended with exit code {code}: see above",
+            raise config_error(
+                f"app: the process that imports it ended with exit code {code}: see above"
             )
         answer = msgspec.json.decode(encoded, type=_Answer)
         if answer.error:
@@ -380,9 +379,8 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
             break
     if not 0 < total <= BYTES_MAX:
         what = f"more than {BYTES_MAX >> 20} MiB" if total else "no code"
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"--working-dir: {top} has {what}: name a folder with the app's code alone",
+        raise config_error(
+            f"--working-dir: {top} has {what}: name a folder with the app's code alone"
         )
     return project
 

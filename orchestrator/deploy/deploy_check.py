@@ -50,7 +50,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import count_sleepers, load_stored, sleepers_of
@@ -191,25 +191,23 @@ def open_steps(place: Place) -> Iterator[tuple[str, bool, str, str]]:
 def _check_service_kinds(place: Place, app: App) -> None:
     for name, is_locking, transaction, step in list(open_steps(place)):
         if name in app.by_service and is_locking != (name in app.serializable):
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"service {name!r} is {'no longer' if is_locking else 'now'} a "
                 f"SerializableService, but step {step!r} of transaction {transaction} is still "
                 f"open there. To change its kind, run the previous code, pause the service (`raytx "
                 f"pause --service {name} --reason upgrade`), and wait until its open steps have "
                 "ended, including those of sleeping flows (`raytx list --state open`). Then deploy "
-                f"again, and resume it (`raytx resume --service {name}`)",
+                f"again, and resume it (`raytx resume --service {name}`)"
             )
 
 
 def _refusal(begun: Begun, problem: str, remedy: str = _NEW_VERSION) -> DefiniteError:
     kind = _saga_or_flow(is_flow=begun.is_flow)
-    return DefiniteError(
-        ErrorCode.CONFIG,
+    return config_error(
         f"the new code would change open transaction {begun.transaction} of {kind} {begun.saga} "
         f"version {begun.version}: {clipped(problem)}. To deploy it, "
         f"{remedy.format(version=begun.version)}; or run the previous code until this {kind}'s "
-        f"transactions have finished (`raytx list --state open --saga {begun.saga}`)",
+        f"transactions have finished (`raytx list --state open --saga {begun.saga}`)"
     )
 
 

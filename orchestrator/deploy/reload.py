@@ -16,7 +16,7 @@ from pathlib import Path
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
 from raytx.orchestrator.deploy.record import POLL_S, RELOAD_S_MAX, wait_for_deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
 
@@ -45,9 +45,8 @@ def reload_code(
     else:
         found = _reload_here(place, record, progress)
     if found is not None and found.reload_error:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"the new code does not start, the old code runs again: {found.reload_error}",
+        raise config_error(
+            f"the new code does not start, the old code runs again: {found.reload_error}"
         )
     return found
 
@@ -56,14 +55,11 @@ def _reload_here(
     place: Place, record: DeploymentRecord, progress: Callable[[str], None]
 ) -> DeploymentRecord | None:
     if not is_local(record.owner):
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"the deployment on {place.data} runs on {record.host}: reload there"
-        )
+        raise config_error(f"the deployment on {place.data} runs on {record.host}: reload there")
     if read_code(place.path, record.code) is None:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"the deployment on {place.data} has no copy of its code: use `raytx down` and "
-            "`raytx up` instead",
+            "`raytx up` instead"
         )
     progress("copying the app's code")
     with closing(CodeCopier(place.path, record.app, record.app_path)) as copying:
@@ -83,9 +79,7 @@ def wanted_code(data_dir: Path) -> DeployedCode:
     digest = path.read_text(encoding="utf-8") if path.is_file() else ""
     code = read_code(data_dir, digest) if digest else None
     if code is None:
-        raise DefiniteError(
-            ErrorCode.CONFIG, "the copy of the new code is missing: repeat `raytx reload`"
-        )
+        raise config_error("the copy of the new code is missing: repeat `raytx reload`")
     return code
 
 

@@ -10,7 +10,7 @@ import psutil
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
 from raytx.orchestrator.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, config_error
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import (
@@ -51,10 +51,9 @@ def reload_cluster(
     assert before is not None
     working_dir = working_dir or before.working_dir
     if working_dir and not Path(working_dir).is_dir():
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"--working-dir: the code came from {working_dir}, which this machine lacks: name the "
-            "folder with the new code",
+            "folder with the new code"
         )
     progress("checking the app's code")
     with closing(CodeCopier(place.path, record.app, import_path(), working_dir)) as copying:

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from raytx.orchestrator.core.retry import RETRY_AFTER_MS_MAX
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.values.json_documents import read_document
 
@@ -204,11 +204,10 @@ class Signer:
         except (binascii.Error, ValueError):
             self._key = b""
         if len(self._key) < SECRET_BYTES_MIN:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"the secret that signs messages must be {SECRET_PREFIX} and at least "
                 f"{SECRET_BYTES_MIN} random bytes in base64: make one with "
-                f'`echo "{SECRET_PREFIX}$(openssl rand -base64 32)"`',
+                f'`echo "{SECRET_PREFIX}$(openssl rand -base64 32)"`'
             )
 
     def headers(self, identity: str, at_s: int, body: bytes) -> dict[str, str]:
@@ -240,9 +239,7 @@ def configured_proxy() -> str:
     """The URL of the proxy for outgoing requests, or ""; raises E_CONFIG if it is invalid."""
     proxy = os.environ.get(PROXY_VARIABLE, "").strip()
     if proxy and not is_http_url(proxy):
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"{PROXY_VARIABLE} must be http://[USER:PASSWORD@]HOST:PORT, or https"
-        )
+        raise config_error(f"{PROXY_VARIABLE} must be http://[USER:PASSWORD@]HOST:PORT, or https")
     return proxy
 
 

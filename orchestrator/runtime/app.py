@@ -18,7 +18,7 @@ from raytx.old_names import OLD_NAMES, current_name
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.saga import Saga, Step
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 from raytx.orchestrator.runtime.participant import Participant
@@ -226,16 +226,14 @@ def load_app(path: str) -> App:
     except Exception as error:
         if failed_in_app(error):
             text = f"app: {path!r} fails when it is imported: {describe_failure(error)}"
-            raise DefiniteError(ErrorCode.CONFIG, text) from error
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"app: {import_error_message(path, error, 'package.module:app')}"
+            raise config_error(text) from error
+        raise config_error(
+            f"app: {import_error_message(path, error, 'package.module:app')}"
         ) from None
     finally:
         _loading.module = before
     if not isinstance(found, App):
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"app: {path!r} is a {type(found).__name__}, not an orchestrator.App"
-        )
+        raise config_error(f"app: {path!r} is a {type(found).__name__}, not an orchestrator.App")
     if is_first_import:
         # The module may have called `setcontext` after it made the app
         object.__setattr__(found, "_decimal", decimal.getcontext())

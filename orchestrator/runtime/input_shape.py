@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import BaseModel, RootModel
 
 from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 
 # For each model or dict of an input: its fields, and the models or dicts that each may hold.
 # A graph, since the paths through models that contain each other are too many to list
@@ -76,10 +76,7 @@ class FieldCheck:
             else f"this process but not in the deployment, which was deployed before {module} was "
             "edited: run `raytx reload` to deploy the new code"
         )
-        return DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"{self._saga.name}: {field!r} is a field of the input in {where}",
-        )
+        return invalid_input(f"{self._saga.name}: {field!r} is a field of the input in {where}")
 
 
 def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import msgspec
 from pydantic import BaseModel
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import Snapshot
 
@@ -159,10 +159,9 @@ def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None
     """
     for service in services:
         if service.has_own_tables:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"service {service.name!r} is a SqlService, with tables of its own in PostgreSQL, "
-                f"so {consequence}",
+                f"so {consequence}"
             )
 
 

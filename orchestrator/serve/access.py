@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raytx.orchestrator.console.security import WRONG_HOST, Access
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.orchestrator.serve.documents import RequestError
 
 TOKEN_CHARS_MIN: Final = 32
@@ -32,10 +32,9 @@ class HttpAccess:
         self, token: str | None, allowed_hosts: Iterable[str], allowed_origins: Iterable[str] = ()
     ) -> None:
         if token is not None and len(token) < TOKEN_CHARS_MIN:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"the token of the HTTP API must have at least {TOKEN_CHARS_MIN} characters: make "
-                "one with `openssl rand -hex 32`",
+                "one with `openssl rand -hex 32`"
             )
         self._token = None if token is None else token.encode()
         self._origins = [_checked_origin(one, has_token=bool(token)) for one in allowed_origins]
@@ -103,16 +102,15 @@ def _checked_origin(origin: str, *, has_token: bool) -> str:
         return found[1].removesuffix({"http": ":80", "https": ":443"}.get(found[2], ""))
     else:
         problem = "write scheme and host in ASCII, without a path, such as https://shop.example"
-    raise DefiniteError(ErrorCode.CONFIG, f"allowed origin {origin!r}: {problem}")
+    raise config_error(f"allowed origin {origin!r}: {problem}")
 
 
 def prefix_middleware(prefix: str) -> list[Middleware]:
     """The middleware for a prefix such as `/shop`; raises E_CONFIG if it is not a path."""
     path = prefix.removesuffix("/")
     if path and not _PREFIX.fullmatch(path):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"path prefix {prefix!r}: write a path of letters, digits and - _ . ~, such as /shop",
+        raise config_error(
+            f"path prefix {prefix!r}: write a path of letters, digits and - _ . ~, such as /shop"
         )
     return [Middleware(_with_prefix, path)] if path else []
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url
@@ -20,8 +20,7 @@ def place_at(data: Path | str) -> Place:
     try:
         from raytx.orchestrator.storage.postgres.place import PostgresPlace  # noqa: PLC0415 - psycopg is an extra
     except ImportError as error:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"data: PostgreSQL needs psycopg ({error}): install raytx with its extra `postgres`",
+        raise config_error(
+            f"data: PostgreSQL needs psycopg ({error}): install raytx with its extra `postgres`"
         ) from None
     return PostgresPlace(url)

@@ -20,7 +20,7 @@ from opentelemetry.trace import (
 )
 
 from raytx.orchestrator.core.trace_context import TraceParent
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -73,13 +73,11 @@ def load(path: str) -> Callable[[str, Path], Any]:
     try:
         found = getattr(importlib.import_module(module), attribute)
     except (ImportError, AttributeError, ValueError, TypeError) as error:
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"tracing: {import_error_message(path, error, 'module:callable')}"
+        raise config_error(
+            f"tracing: {import_error_message(path, error, 'module:callable')}"
         ) from None
     if not callable(found):
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"tracing: {path!r} is a {type(found).__name__}, not a function"
-        )
+        raise config_error(f"tracing: {path!r} is a {type(found).__name__}, not a function")
     return found  # type: ignore[no-any-return]
 
 
@@ -110,9 +108,8 @@ class Tracer:
     def __init__(self, provider: Any) -> None:
         self._tracer: Any = provider.get_tracer("raytx", version("raytx"))
         if not (hasattr(self._tracer, "id_generator") and hasattr(self._tracer, "sampler")):
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"tracing: a {type(provider).__name__} is no TracerProvider of OpenTelemetry's SDK",
+            raise config_error(
+                f"tracing: a {type(provider).__name__} is no TracerProvider of OpenTelemetry's SDK"
             )
         # Not at the top of the file: only the check above shows that the SDK is installed.
         from opentelemetry.sdk.trace.sampling import ALWAYS_ON  # noqa: PLC0415

@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple
 from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, ValidationError, to_jsonable_python
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.codec import fail_fast_reader, field_name, input_reader, parts_of
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
@@ -443,4 +443,4 @@ def _path_to(part: Any, value: Any) -> str:
 
 
 def _invalid_json(line: int, problem: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, f"line {line}: {problem}")
+    return invalid_input(f"line {line}: {problem}")

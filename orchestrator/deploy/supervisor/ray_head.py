@@ -46,7 +46,7 @@ from raytx.orchestrator.deploy.record import actor_names
 from raytx.orchestrator.deploy.supervisor import ray_worker
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
@@ -322,10 +322,9 @@ def _use() -> Head:
 def _refuse_other(address: str) -> None:
     here = ray.get_runtime_context().gcs_address
     if address not in (here, "auto"):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"this process is connected to the Ray cluster {here}, but the deployment runs on "
-            f"{address}: call ray.shutdown() first, or use another process",
+            f"{address}: call ray.shutdown() first, or use another process"
         )
 
 
@@ -515,10 +514,9 @@ def _private_directory() -> Path:
             return Path(tempfile.mkdtemp(prefix=ray_worker.HEAD_PREFIX, dir=base))
         except OSError:
             continue
-    raise DefiniteError(
-        ErrorCode.CONFIG,
+    raise config_error(
         "no directory for Ray's sockets: set TMPDIR to one that can be written, at most "
-        f"{_BASE_LENGTH_MAX} characters long",
+        f"{_BASE_LENGTH_MAX} characters long"
     )
 
 

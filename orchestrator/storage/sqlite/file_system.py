@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.storage.processes import boot_id
 
 UNSAFE: Final = frozenset(
@@ -128,11 +128,10 @@ def check_nodes(path: Path, resource: str, machines: Iterable[str]) -> None:
     names = sorted(set(machines))
     kind = unsafe_file_system(path)
     if kind and len(names) > 1:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"store_resource: {', '.join(names)} have the resource {resource!r}, and {path} lies "
             f"on {kind}: SQLite's databases must not be opened by several machines; give the "
-            "resource to one node",
+            "resource to one node"
         )
 
 
