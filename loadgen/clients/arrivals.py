@@ -12,9 +12,9 @@ from typing import Final, Protocol, Self
 
 from raytx.loadgen.clients.arrival_file import read_recorded
 from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
+from raytx.loadgen.tables.times import NS
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 
-NS: Final = 1_000_000_000
 RATE_MAX: Final = 1_000_000
 # Limit of every duration
 SECONDS_MAX: Final = 86_400

@@ -22,14 +22,15 @@ from contextlib import ExitStack, contextmanager
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 import msgspec
 
+from raytx.loadgen.clients.closed_loop import Pending
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import Handle, Outcome
+from raytx.orchestrator.client.handle import Handle
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
 
@@ -173,13 +174,6 @@ class History(msgspec.Struct):
         return [note for note in self.notes if note.what == what]
 
 
-class DoneHandle(Protocol):
-    """A request that is done; `raytx.Handle` is one."""
-
-    def outcome(self, timeout_s: float | None = None) -> Outcome:
-        """Return the outcome, or raise what the client raises."""
-
-
 class HistoryWriter:
     """Appends the events of one process to a file; thread-safe.
 
@@ -234,7 +228,7 @@ class HistoryWriter:
     def unknown(self, number: int, code: str = "") -> None:
         self._add(Unknown(*_now(), number=number, code=code))
 
-    def done(self, number: int, handle: DoneHandle, *, with_results: bool = False) -> None:
+    def done(self, number: int, handle: Pending, *, with_results: bool = False) -> None:
         try:
             outcome = handle.outcome(timeout_s=0)
         except DefiniteError as error:

@@ -173,7 +173,7 @@ def _money(request: Mapping[str, Any]) -> dict[str, int]:
     return {request["account"]: request["amount_minor"]}
 
 
-def _nothing(_request: Mapping[str, Any]) -> dict[str, int]:
+def _nothing(*_: Any) -> dict[str, int]:
     return {}
 
 
@@ -183,10 +183,6 @@ def _sku(state: Mapping[str, Any], name: str) -> dict[str, int]:
 
 def _account(state: Mapping[str, Any], name: str) -> dict[str, int]:
     return Balance.of_payment(state[f"account/{name}"])._asdict()
-
-
-def _no_balances(_state: Mapping[str, Any], _name: str) -> dict[str, int]:
-    return {}
 
 
 def _order_phase(record: Any) -> str:
@@ -202,5 +198,5 @@ def _phase(record: Any) -> str:
 _SERVICES: Final = {
     "inventory": ("reserve", _stock, _sku, "order", _order_phase),
     "payment": ("authorize", _money, _account, "payment", _phase),
-    "shipping": ("create", _nothing, _no_balances, "shipment", _phase),
+    "shipping": ("create", _nothing, _nothing, "shipment", _phase),
 }

@@ -130,11 +130,7 @@ def _where(result: LoadResult) -> list[str]:
 
 def _outcomes(result: LoadResult) -> list[tuple[str, Any]]:
     return [
-        ("orders", f"{result.orders:,}"),
-        ("committed", f"{result.committed:,}"),
-        ("aborted", f"{result.aborted:,}"),
-        ("rejected", f"{result.rejected:,}"),
-        ("unknown", f"{result.unknown:,}"),
+        *((name, f"{getattr(result, name):,}") for name in ("orders", *COLOURS)),
         ("retried submits", f"{result.repeats:,}"),
         ("actor restarts", f"{result.restarts:,}"),
     ]

@@ -255,17 +255,14 @@ class Summary:
     def _outcomes(self) -> Table:
         table = Table("saga", "outcome", "code", "count", title="outcomes", title_justify="left")
         for saga, counts in self.tally.by_saga.items():
-            table.add_row(
-                saga, "[green]COMMITTED[/green]", "", f"{counts.outcomes[Answer.COMMITTED]:,}"
-            )
+            committed = counts.outcomes[Answer.COMMITTED]
+            table.add_row(saga, "[green]COMMITTED[/green]", "", f"{committed:,}")
             for code, number in counts.aborted_by_code.most_common():
                 table.add_row(saga, "[yellow]ABORTED[/yellow]", Text(code), f"{number:,}")
             for code, number in counts.rejected_by_code.most_common():
                 table.add_row(saga, "[red]REJECTED[/red]", Text(code), f"{number:,}")
-            if counts.outcomes[Answer.UNKNOWN]:
-                table.add_row(
-                    saga, "[red]UNKNOWN[/red]", "", f"{counts.outcomes[Answer.UNKNOWN]:,}"
-                )
+            if unknown := counts.outcomes[Answer.UNKNOWN]:
+                table.add_row(saga, "[red]UNKNOWN[/red]", "", f"{unknown:,}")
         if self.skipped_returns:
             table.add_row(
                 RETURN_ITEMS, "skipped", "order not committed", f"{self.skipped_returns:,}"

@@ -385,15 +385,11 @@ def _rows(sheet: CalamineSheet) -> Iterator[Row]:
 
 def _text(cell: Any) -> str:
     if isinstance(cell, float):
+        if cell.is_integer():
+            return str(int(cell))
         # A fourth decimal keeps 1.234 from being read as 1234: other cells of the column may be
         # numbers saved as text
-        return (
-            str(int(cell))
-            if cell.is_integer()
-            else f"{cell!r}0"
-            if "e" not in repr(cell)
-            else repr(cell)
-        )
+        return repr(cell) if "e" in repr(cell) else f"{cell!r}0"
     if isinstance(cell, datetime):
         # Spreadsheets store times as fractions of days, which are off by some microseconds
         off = timedelta(microseconds=(cell.microsecond + 500) % 1_000 - 500)

@@ -8,7 +8,6 @@ import zlib
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple
 
 from pydantic import BaseModel
 
@@ -63,14 +62,10 @@ class Samples:
     def __init__(
         self, app: App, saga: Saga, *, orders: int, run: str, first: int = 0, step: int = 1
     ) -> None:
-        self.orders, self.run = orders, run
+        self.orders, self.run, self.orders_are = orders, run, frozenset({saga.name})
         self._saga, self._first, self._step = saga, first, step
         self._opening = app.opening_inputs()
         saga.sample(first)
-
-    @property
-    def orders_are(self) -> frozenset[str]:
-        return frozenset({self._saga.name})
 
     def feed(self) -> NumberedFeed:
         return NumberedFeed(self._work, self.orders)
@@ -96,12 +91,6 @@ class Samples:
         return Work(number, self._saga.name, f"{self.run}-{number}", data)
 
 
-class _Entry(NamedTuple):
-    saga: str
-    key: str
-    input: BaseModel
-
-
 class AppOpeningFeed:
     """The transactions of an app's `opening`, in sequence; `settle` raises unless each commits.
 
@@ -110,7 +99,7 @@ class AppOpeningFeed:
 
     def __init__(self, opening: Sequence[tuple[Saga, BaseModel]]) -> None:
         self._entries = [
-            _Entry(saga.name, f"opening-{number}-{zlib.crc32(encode_plain(data)):08x}", data)
+            Work(number, saga.name, f"opening-{number}-{zlib.crc32(encode_plain(data)):08x}", data)
             for number, (saga, data) in enumerate(opening)
         ]
         self._next, self._waiting = 0, False
@@ -122,8 +111,7 @@ class AppOpeningFeed:
         return self.again(self._next)
 
     def again(self, number: int) -> Work:
-        entry = self._entries[number]
-        return Work(number, entry.saga, entry.key, entry.input)
+        return self._entries[number]
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
         if answer is not Answer.COMMITTED:

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 from itertools import accumulate
-from typing import Protocol
 
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.orchestrator.errors import invalid_input
@@ -124,14 +123,6 @@ class OrderProfile(StrEnum):
 _LINES = {OrderProfile.UNIFORM: LineRange(1, 3), OrderProfile.HOT: LineRange(1, 1)}
 
 
-class _Catalogue(Protocol):
-    def customer(self, draw: random.Random) -> tuple[str, str]:
-        """Return a customer and the country."""
-
-    def line(self, draw: random.Random) -> Line:
-        """Return one line."""
-
-
 def make_baskets(
     orders: int,
     seed: int,
@@ -145,7 +136,7 @@ def make_baskets(
     Each `part` (a driver process) gets different orders of the same shop.
     """
     draw = random.Random(f"{seed + part}/orders")
-    shop: _Catalogue = (
+    shop: _Shop | _Even = (
         _Shop(seed)
         if profile is OrderProfile.RETAIL
         else _Even(seed, SKUS if profile is OrderProfile.UNIFORM else 1)

@@ -40,26 +40,19 @@ class Transfers:
 
     def contents(self, orders: int) -> dict[str, int]:
         rounds, rest = divmod(orders, len(self._distinct) or 1)
-        whole = sum(amount_minor for _, _, amount_minor in self._distinct) if rounds else 0
-        return {
-            "amount_minor": whole * rounds
-            + sum(amount_minor for _, _, amount_minor in self._distinct[:rest])
-        }
+        amounts = [amount_minor for _, _, amount_minor in self._distinct]
+        return {"amount_minor": sum(amounts) * rounds + sum(amounts[:rest])}
 
     def work(self, number: int) -> Work:
         payer, payee, amount_minor = self._distinct[number % len(self._distinct)]
         key = f"{self.run}-{number}"
-        return Work(
-            number,
-            TRANSFER_BACK if number % 2 else TRANSFER,
-            key,
-            {
-                "transfer_id": key,
-                "payer": f"account-{payer}",
-                "payee": f"account-{payee}",
-                "amount_minor": amount_minor,
-            },
-        )
+        data = {
+            "transfer_id": key,
+            "payer": f"account-{payer}",
+            "payee": f"account-{payee}",
+            "amount_minor": amount_minor,
+        }
+        return Work(number, TRANSFER_BACK if number % 2 else TRANSFER, key, data)
 
     def _lines(self, bank: int) -> Iterator[dict[str, Any]]:
         """Yield deposits for all accounts of one bank, also for those that only receive."""

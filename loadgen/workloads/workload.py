@@ -6,7 +6,7 @@ import secrets
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from decimal import ROUND_HALF_EVEN, Decimal
+from decimal import Decimal
 from enum import IntEnum
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
@@ -128,6 +128,8 @@ class Workload:
     unique on the data directory. The initial stock is `stock_share` of the demand, or enough.
     """
 
+    orders_are = frozenset({PLACE_ORDER})
+
     def __init__(
         self,
         baskets: Baskets,
@@ -147,10 +149,6 @@ class Workload:
         self._stock_share = stock_share
         # Card, address and so on by customer and country, which their orders share
         self._customers: dict[tuple[str, str], dict[str, Any]] = {}
-
-    @property
-    def orders_are(self) -> frozenset[str]:
-        return frozenset({PLACE_ORDER})
 
     def feed(self) -> OrderFeed:
         return OrderFeed(self)
@@ -191,40 +189,31 @@ class Workload:
         position = number % self.round
         order_id, customer = self.order_id(number), self.baskets.customer(position)
         lines, amount = _lines(self.baskets.lines(position))
-        known = self._customers.get((customer, self.baskets.country(position)))
+        country = self.baskets.country(position)
+        known = self._customers.get((customer, country))
         if known is None:
-            known = self._customers[customer, self.baskets.country(position)] = _customer(
-                customer, self.baskets.country(position)
-            )
-        return Work(
-            number,
-            PLACE_ORDER,
-            order_id,
-            {
-                "order_id": order_id,
-                "customer": customer,
-                "lines": lines,
-                "amount_minor": amount,
-                **known,
-            },
-        )
+            known = self._customers[customer, country] = _customer(customer, country)
+        data = {
+            "order_id": order_id,
+            "customer": customer,
+            "lines": lines,
+            "amount_minor": amount,
+            **known,
+        }
+        return Work(number, PLACE_ORDER, order_id, data)
 
     def _return(self, returned: int) -> Work:
         order = self.order_of(returned)
         return_id = self._return_id(returned)
         lines, amount = _lines(self.matched[returned % len(self.matched)].lines)
-        return Work(
-            self.orders + returned,
-            RETURN_ITEMS,
-            return_id,
-            {
-                "return_id": return_id,
-                "order_id": self.order_id(order),
-                "customer": self.baskets.customer(order % self.round),
-                "lines": lines,
-                "amount_minor": amount,
-            },
-        )
+        data = {
+            "return_id": return_id,
+            "order_id": self.order_id(order),
+            "customer": self.baskets.customer(order % self.round),
+            "lines": lines,
+            "amount_minor": amount,
+        }
+        return Work(self.orders + returned, RETURN_ITEMS, return_id, data)
 
 
 class OrderFeed:
@@ -299,12 +288,8 @@ class SeedDataFeed:
         return self.again(self._ready.popleft()) if self._ready else None
 
     def again(self, number: int) -> Work:
-        return Work(
-            number,
-            self._saga,
-            f"{self._run}-books-{number}-{self._attempts[number]}",
-            self._inputs[number],
-        )
+        key = f"{self._run}-books-{number}-{self._attempts[number]}"
+        return Work(number, self._saga, key, self._inputs[number])
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
         if answer is Answer.COMMITTED:
@@ -349,11 +334,7 @@ def _stock_lines(
 ) -> Iterator[dict[str, Any]]:
     for sku, needed in units_by_sku.items():
         # At least one unit, so that a scarce SKU is out of stock rather than unknown
-        units = (
-            needed
-            if share is None
-            else max(1, int((needed * share).to_integral_value(ROUND_HALF_EVEN)))
-        )
+        units = needed if share is None else max(1, round(needed * share))
         for part in in_parts(units, STOCK_QUANTITY_MAX):
             yield {"sku": sku, "quantity": part}
 

@@ -88,9 +88,6 @@ def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
         if len(words) == 1:
             raise invalid_input(f"NAME: the query for service {words[0]!r} is missing")
         counts[label := f"{service}.{name}"] += 1
-        queries[label if counts[label] == 1 else f"{label}.{counts[label]}"] = (
-            service,
-            name,
-            request,
-        )
+        label = label if counts[label] == 1 else f"{label}.{counts[label]}"
+        queries[label] = service, name, request
     return queries

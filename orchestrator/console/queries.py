@@ -207,13 +207,8 @@ class Queries:
             return observe(self.place, record, actors)
         # Files that no deployment has served yet
         now_ms = time.time_ns() // 1_000_000
-        with self._log() as log:
-            return Observed(
-                actors=actors,
-                backlog=log.backlog(now_ms),
-                now_ms=now_ms,
-                losses=self.place.losses(),
-            )
+        backlog, losses = self.backlog(now_ms), self.place.losses()
+        return Observed(actors=actors, backlog=backlog, now_ms=now_ms, losses=losses)
 
     def _log(self) -> closing[LogReader]:
         return closing(LogReader(self.place.read_log()))
