@@ -41,26 +41,14 @@ ON_POSTGRES = frozenset(system for system in System if "postgres" in system)
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One run.
+    """One run; an empty `lines` gives orders as many lines as a real shop has.
 
-    Attributes:
-        system: system that the orders are placed with.
-        orders: number of measured orders.
-        warm_up: orders placed before them, which only the audit includes.
-        concurrency: orders in flight; with `floor`: orders per group commit.
-        lines: lines per order, `1-3`; "": as measured at a real shop.
-        seed: of the orders and of simulated failures.
-        settings: of the deployment, `NAME=VALUE` as `raytx up --set` takes them; for raytx only.
-        rate_per_s: open loop with Poisson arrivals at this rate; 0: closed loop.
-        history: a data location with transactions to continue from; "": a new directory.
-        kill: kill a shard with all orders open; closed loop, raytx only.
-        further: orders placed after the measured ones on the same deployment, to see memory grow.
-        scratch: directory for temporary data directories; "": the system's.
-        scenario: what an order is; the following attributes belong to one scenario each.
-        customers: of SmallBank.
-        zipf: the exponent of their popularity; 0: uniform.
-        steps: of each flow.
-        sleepers: how many flows sleep in `history`.
+    `warm_up` orders come before the measured ones and are only audited; `further` orders come after
+    them, to show whether memory grows. With `floor`, `concurrency` is the number of orders per
+    group commit. A `rate_per_s` selects an open loop with Poisson arrivals. `seed` also determines
+    the simulated failures. `settings` (`NAME=VALUE`, as for `raytx up --set`) and `kill` (kill a
+    shard while all orders of a closed loop are open) apply to raytx only. The run continues from
+    the data location `history`, or else uses a temporary directory, in `scratch` if that is given.
     """
 
     system: System = System.RAYTX
@@ -76,25 +64,21 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     further: int = 0
     scratch: str = ""
     scenario: Scenario = Scenario.SHOP
+    # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform)
     customers: int = CUSTOMERS
     zipf: float = 0.0
+    # The steps of each flow, and the flows that sleep in `history`
     steps: int = 0
     sleepers: int = 0
 
 
 class Measured(msgspec.Struct, kw_only=True):
-    """The result of one run.
+    """The result of one run; `ok` means that the audit (or another system's balances) was right.
 
-    Attributes:
-        ok: whether its audit (for other systems: their balances) found nothing wrong.
-        orders: measured orders with an outcome.
-        committed: those of them that committed.
-        wall_s: from the first submit to the last outcome.
-        latency_ms: p50, p90, p99, p999 and mean, from submit (open loop: intended arrival) to
-            outcome.
-        cpu_us_per_order: by role, user and system.
-        figures: other values, with the unit in the name.
-        notes: for the user.
+    `orders` counts the measured orders with an outcome, and `wall_s` runs from the first submit to
+    the last outcome. `latency_ms` has p50, p90, p99, p999 and the mean, counted from the submit or,
+    in an open loop, the intended arrival. CPU is user and system time by role. The names in
+    `figures` include their units.
     """
 
     ok: bool

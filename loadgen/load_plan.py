@@ -41,12 +41,10 @@ ORDERS_PER_S_MAX: Final = 60_000
 class LoadPlan:
     """The parsed options of a run; `LoadCommand` describes those that have a flag.
 
-    Attributes:
-        arrivals: the arrival times of an open loop; None: a closed loop.
-        duration_s: of a closed loop, counted from the end of the warm-up.
-        capacity_p99_ms: search for the highest rate with p99 within this bound; None: no search.
-        first_sample: number of the first example of a user's own saga; the same in all processes.
-        index, of: this process places part `index` (from 0) of `of` parts.
+    Without `arrivals` the loop is closed, and `duration_s` counts from the end of the warm-up.
+    `capacity_p99_ms` selects a search for the highest rate within that p99. All processes share
+    `first_sample`, the first example of a user's saga; this one places part `index` (from 0) of
+    `of`.
     """
 
     data: Path

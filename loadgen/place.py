@@ -34,12 +34,9 @@ NAMES: Final = "abcdefghijklmnopqrstuvwxyz"
 
 @dataclass(slots=True)
 class PlacedOrders:
-    """The result of placing orders.
+    """The result of placing orders, whose tally began at `begin_ns` (`time.perf_counter_ns`).
 
-    Attributes:
-        skipped: returns that were not placed because their order did not commit.
-        contents: totals such as lines and units, by name.
-        begin_ns: when the tally's first second began, by `time.perf_counter_ns`.
+    `skipped` counts returns whose order did not commit; `contents` has totals such as units.
     """
 
     tally: Tally

@@ -17,14 +17,12 @@ OUTCOME_S_MAX = 120.0
 
 @dataclass(slots=True, eq=False)
 class InjectedFault:
-    """One fault of one process.
+    """One fault of one process, injected at `at_ns` by the machine's monotonic clock.
 
-    Attributes:
-        actor: log, shard-0, inventory, driver, raylet, gcs_server, keeper or deployment.
-        at_ns: by the machine's monotonic clock.
-        took_ms: from then to the first outcome that needed a successor; None if none came.
-        missed: the process was not found, or survived.
-        waited: whether callers wait for this actor, so that `took_ms` is expected.
+    `actor` is an actor's name, or driver, raylet, gcs_server, keeper or deployment. `took_ms` is
+    the time to the first outcome that needed a successor, or None if none came; one is expected
+    only if callers `waited` for this actor. `missed` means that the process was not found, or
+    survived.
     """
 
     step: int
@@ -63,8 +61,7 @@ class Load(Protocol):
     def kill(self) -> bool:
         """Send SIGKILL to the driver; return whether it was running."""
 
-    def start(self) -> None:
-        """Start the driver again."""
+    def start(self) -> None: ...
 
 
 def await_recoveries(

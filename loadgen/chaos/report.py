@@ -20,11 +20,9 @@ TERMINAL_S_MAX = 10.0
 
 class Checked(Protocol):
     @property
-    def ok(self) -> bool:
-        """Return whether it found no violation."""
+    def ok(self) -> bool: ...
 
-    def to_json(self) -> dict[str, Any]:
-        """Return plain data."""
+    def to_json(self) -> dict[str, Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,15 +36,12 @@ class RequiredFaults:
 
 @dataclass(slots=True)
 class ChaosReport:
-    """The result of a run.
+    """The result of a run; `failures` lists those that no check reports.
 
-    Attributes:
-        planned, done: number of steps.
-        placed_s: seconds during which orders were placed, including outages.
-        outcomes: orders by outcome, and those that were repeated or cancelled on purpose.
-        starts: how often the driver was started.
-        terminal_s: from the last heal until no transaction was open; None if some still were.
-        failures: those that no check reports.
+    `planned` and `done` count steps, and `starts` the starts of the driver. `placed_s` includes
+    outages. `outcomes` also counts the orders that were repeated or cancelled on purpose.
+    `terminal_s` runs from the last heal until no transaction was open, and is None if some still
+    were.
     """
 
     seed: int

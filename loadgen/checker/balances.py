@@ -169,10 +169,8 @@ class Bought(msgspec.Struct, gc=False):
 class Expected:
     """The balances and orders that follow from the committed transactions.
 
-    Args:
-        services: tell the shop from the banks. In any other app, sagas of the same names may mean
-            something else, so nothing is expected.
-        asked: the keys whose logged amounts are kept in `amounts`.
+    `services` identify the shop or the banks. In any other app, sagas of the same names may mean
+    something else, so nothing is expected. `amounts` keeps the logged amounts of the `asked` keys.
     """
 
     def __init__(self, services: Iterable[str], asked: Container[str]) -> None:

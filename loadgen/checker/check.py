@@ -34,14 +34,10 @@ HEALED = "healed"
 class Limits:
     """Limits of a check; the defaults hold for every run.
 
-    Attributes:
-        duplicates_min: of the keys with several requests.
-        counts_min: of other counts of the report, by name.
-        settle_ms: every transaction ends this soon after the last note `healed`, or after its
-            start; None: not checked.
-        caps: maximum of the values in the notes `measured`; the names may have * and ?.
-        clock_ms: how far the clock may have been set back during the run.
-        replay_rows_max: a ledger with more rows is not replayed.
+    `duplicates_min` counts keys with several requests, and `counts_min` bounds other counts of the
+    report. With `settle_ms`, every transaction must end that soon after its start or the last note
+    `healed`. `caps` bound the values in the notes `measured`, by names that may have * and ?. The
+    clock may have been set back by `clock_ms`. A ledger above `replay_rows_max` is not replayed.
     """
 
     commits_min: int = 0

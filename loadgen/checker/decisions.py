@@ -16,15 +16,11 @@ from raytx.orchestrator.runtime.participant import LedgerRow
 
 
 class Claims(msgspec.Struct):
-    """All outcomes of one key.
+    """All outcomes of one key; `transaction` and `outcome` are those of the first.
 
-    Attributes:
-        calls: number of requests.
-        submits: number of submits and cancels, which may bind the key.
-        rejections: number of those whose outcome was that nothing began.
-        conflicts: number of replies that the key is bound to another input.
-        transaction, outcome: the first outcome.
-        asked: the integers of the first submit that the checker compares.
+    Among its `calls`, `submits` counts the submits and cancels, which may bind the key;
+    `rejections` those of them that began nothing; and `conflicts` the replies that the key is bound
+    to another input. `asked` has the integers of the first submit that the checker compares.
     """
 
     calls: int = 0

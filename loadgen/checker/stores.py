@@ -55,17 +55,14 @@ class LedgerView(Protocol):
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """Yield all rows, or those of one transaction, in id order."""
 
-    def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
-        """Yield the rows of some transactions."""
+    def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]: ...
 
-    def state(self) -> Mapping[str, Any]:
-        """Return all keys and values."""
+    def state(self) -> Mapping[str, Any]: ...
 
     def epochs(self) -> dict[int, int]:
         """Return the highest epoch seen by partition."""
 
-    def purged(self) -> bool:
-        """Return whether old rows were purged."""
+    def purged(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,13 +182,10 @@ class Logged(msgspec.Struct, gc=False):
 
 
 class Transactions:
-    """The transactions of a log.
+    """The transactions of a log, which is `whole` if nothing was purged.
 
-    Attributes:
-        by_id: transactions in the order in which they began.
-        by_key: the transaction that each key was bound to first.
-        open: inputs of those that have not ended, or ended while the stores were being opened.
-        whole: whether the log starts with its first record, so that nothing was purged.
+    `by_id` is in the order in which they began, and `by_key` has the first one of each key. `open`
+    includes those that ended while the stores were being opened.
     """
 
     def __init__(self) -> None:

@@ -45,7 +45,7 @@ class Recorded:
 
 
 class _UnfitError(Exception):
-    """The table does not fit when its cells are separated this way, or when this sheet is read."""
+    """The table has no arrivals when it is read with this separator, or from this sheet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,14 +277,10 @@ class NoSuchColumnError(TableError):
 
 @dataclass(frozen=True, slots=True)
 class ArrivalColumns:
-    """Where a table has its arrivals.
+    """The positions of the time (or of the day and the time of day) and of the count.
 
-    Attributes:
-        time: position of the time, or those of the day and the time of day.
-        count: position of the count; -1 where each row is one arrival.
-        unit: of the times, where their column's name has it.
-        notes: guesses that a user may want to correct.
-        time_name: of the first column of the time; "" without a header.
+    `count` is -1 if each row is one arrival. `unit` comes from `time_name`, the header of the first
+    time column, if there is one. `notes` are guesses that the user may want to correct.
     """
 
     time: Sequence[int] = (0,)
@@ -295,8 +291,6 @@ class ArrivalColumns:
 
 
 class _Column:
-    """The evidence in a column's name and first cells."""
-
     def __init__(self, at: int, name: str, body: Sequence[Row], numbers: Numbers) -> None:
         self.at, self.name, self.plain, self._numbers = at, name.strip(), plain_name(name), numbers
         self.cells = ["".join(row.cells[at : at + 1]).strip() for row in body]

@@ -43,7 +43,7 @@ class Schedule(Protocol):
         """Yield the arrivals in ns from the start, rising; the same at every call."""
 
     def share(self, index: int, of: int) -> Self:
-        """Return the part for one of several processes, counted from 0; all parts are the whole."""
+        """Return the part for one of several processes, from 0; the parts add up to the whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,16 +89,11 @@ class Arrivals:
 
 @dataclass(frozen=True, slots=True)
 class ArrivalTrace:
-    """Recorded arrivals, perhaps stretched in time or thinned out to another rate.
+    """A recording of `span_ns`, played in `duration_s` with each arrival repeated `times` times.
 
-    Attributes:
-        starts_ns, counts: arrivals from each start until the next one.
-        single: whether each row is one arrival at exactly its time; else they are drawn uniformly
-            from the row's interval.
-        span_ns: length of the record.
-        duration_s: seconds in which it is played.
-        times: how often each arrival is repeated; a fraction is a probability.
-        index, of: this process has every `of`-th arrival, from `index` on.
+    A fraction of `times` is a probability. `counts` are the arrivals from each start until the
+    next, drawn uniformly; if `single`, each row is one arrival at exactly its time. This process
+    takes every `of`-th arrival, starting at `index`.
     """
 
     starts_ns: array[int]

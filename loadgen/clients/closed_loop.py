@@ -56,10 +56,8 @@ class Milestone:
 class Driver:
     """Places the transactions of one feed through one client.
 
-    Args:
-        patience_s: a transaction without an outcome for this long counts as unknown.
-        orders_are: the sagas whose latencies are recorded.
-        watch: is called on the client's thread.
+    A transaction counts as unknown after `patience_s` without an outcome. Latencies are recorded
+    only for the sagas in `orders_are`. `watch` is called on the client's thread.
     """
 
     def __init__(

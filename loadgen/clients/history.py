@@ -101,11 +101,8 @@ class Unknown(Event, tag="unknown", kw_only=True, gc=False):
 class Read(Event, tag="read", kw_only=True):
     """One snapshot of one service's database, taken while its owner was running.
 
-    Attributes:
-        held: units (or minor units) that prepared rows hold, by transaction, then by SKU (or
-            account).
-        books: stock or balances by SKU or account; integers by name.
-        phases: state of each order that was looked up; an empty text where the order is absent.
+    `held` has the units (or minor units) of prepared rows by transaction and SKU (or account),
+    `books` the stock or balances, and `phases` each order's state, which is empty if it is absent.
     """
 
     service: str

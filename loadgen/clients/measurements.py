@@ -53,11 +53,8 @@ class Counts:
 class Second:
     """One second of a run; outcomes count in the second in which they arrived.
 
-    Attributes:
-        latencies_us: number of orders by latency, rounded down to within 1 %.
-        in_flight: transactions in flight at its end.
-        offered: transactions that were due to arrive in it, in an open loop.
-        became: the outcomes of those transactions, whenever they came.
+    `latencies_us` counts orders by latency, rounded down to within 1 %. `in_flight` is taken at its
+    end. In an open loop, `offered` transactions were due in it, and `became` has their outcomes.
     """
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
@@ -73,22 +70,14 @@ class Second:
 
 @dataclass
 class Tally:
-    """The counts of a run.
+    """The counts of a run; `by_saga` and `seconds` include the warm-up.
 
-    Attributes:
-        by_saga: all outcomes, the warm-up included.
-        latencies: microseconds from submit (or intended arrival) to outcome of the orders that
-            began after the warm-up; for an order without an outcome, the time that was waited for
-            it.
-        censored: number of latencies that are such waits, so lower bounds.
-        lateness_us: number of transactions by how late an open loop submitted them after the
-            intended arrival, without the warm-up.
-        seconds: by second of the run, the warm-up included.
-        wall_s: from the first submit to the last outcome.
-        window_s: measured time: from the end of the warm-up to the end of the duration or the last
-            outcome.
-        ended_in_window: orders with an outcome in the measured time.
-        repeats: submits that were retried because the outcome was unknown or the deployment full.
+    `latencies` are in µs from the submit (or intended arrival) to the outcome, for orders that
+    began after the warm-up. The `censored` ones are lower bounds: the time waited for an outcome
+    that never came. `lateness_us` counts the measured submits of an open loop by their delay.
+    `wall_s` runs from the first submit to the last outcome, and `window_s` from the end of the
+    warm-up to the end of the duration or the last outcome; `ended_in_window` orders ended in it.
+    `repeats` counts submits that were retried after an unknown outcome or an overload.
     """
 
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
@@ -191,12 +180,10 @@ Progress = Callable[[Tally, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """When a run begins and which part of it is measured.
+    """When a run begins (by `time.perf_counter_ns`; None: at once), and which part is measured.
 
-    Attributes:
-        warm_up_s: transactions that begin this early are placed and audited, but not measured.
-        duration_s: nothing is placed later than this, warm-up included; None: until the feed ends.
-        begin_ns: the start by `time.perf_counter_ns`, to align several drivers; None: at once.
+    Transactions of the warm-up are placed and audited, but not measured. `duration_s` includes the
+    warm-up; without it, the run lasts until the feed ends.
     """
 
     warm_up_s: float = 0.0

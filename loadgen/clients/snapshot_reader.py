@@ -39,11 +39,9 @@ class Watchable(Protocol):
     def held(self) -> Iterator[LedgerRow]:
         """Yield the rows that are PREPARED."""
 
-    def state(self) -> Mapping[str, Any]:
-        """Return all keys and values."""
+    def state(self) -> Mapping[str, Any]: ...
 
-    def close(self) -> None:
-        """Release the snapshot."""
+    def close(self) -> None: ...
 
 
 class Balance(NamedTuple):

@@ -45,19 +45,12 @@ PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 
 @dataclass(slots=True)
 class Summary:
-    """A finished run.
+    """A finished run, or the last run of a `capacity` search; `run` is the token in its keys.
 
-    Attributes:
-        run: the token in the run's ids and keys.
-        placed: totals of orders, lines, units and minor units that were placed.
-        skipped_returns: returns whose order did not commit.
-        unmatched_return_lines: credit note lines without an earlier sale that fits; None: returns
-            were not asked for.
-        rows: the trace's rows, read and skipped by reason; None: the orders were generated.
-        settings: the plan's options and the deployment's settings.
-        capacity: the result of a capacity search; the other values are those of its last run.
-        begin_ns: when the run's first second began, by `time.perf_counter_ns`.
-        began_at: the same in local time, ISO 8601 with the UTC offset.
+    `placed` has totals such as orders and units. `skipped_returns` had an order that did not
+    commit. `unmatched_return_lines` fit no earlier sale (None without returns). `rows` counts the
+    trace's rows (None for generated orders). The first second began at `begin_ns`, by
+    `time.perf_counter_ns`; `began_at` is the same moment as local ISO 8601 time with its offset.
     """
 
     run: str

@@ -1,7 +1,6 @@
 """Parse numbers as a table writes them: 1,234.5 or 1.234,5.
 
-A number that could be either is decided by the table's other numbers, else an error names the
-option.
+The table's other numbers decide an ambiguous one. If they cannot, an error names the option.
 """
 
 import re
@@ -23,7 +22,7 @@ MARKS: Final = {DecimalMark.POINT: POINT, DecimalMark.COMMA: COMMA}
 CURRENCIES: Final = "£$€ "
 EITHER: Final = POINT + COMMA
 _DIGITS_MAX = 40
-_MINUS = str.maketrans("−–", "--")  # noqa: RUF001 - what word processors make of it
+_MINUS = str.maketrans("−–", "--")  # noqa: RUF001 - dashes from word processors
 _GROUPS = " '’\u00a0\u2009\u202f"  # noqa: RUF001 - likewise
 
 
@@ -38,7 +37,7 @@ _PATTERNS = {POINT: _pattern(POINT, COMMA), COMMA: _pattern(COMMA, POINT)}
 
 
 class AmbiguousError(ValueError):
-    """A cell is ambiguous, as are the others; the text names the option that decides."""
+    """No cell shows which decimal mark is used; the message names the option to pass."""
 
 
 class Numbers:

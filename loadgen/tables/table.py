@@ -99,17 +99,14 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
 def _with_escaped_quotes(line: str, separator: str, number: int) -> Row | None:
     """Return the row of a line that has a backslash before quote marks within its cells.
 
-    R's write.table, MySQL and Spark write them so.
+    This is how R's write.table, MySQL and Spark escape them.
     """
     _, row = _quoted(line.replace('\\"', '""'), _Lines(()), separator, number)
     return None if row.problem else row
 
 
 def _is_row(line: str, cells: list[str], separator: str) -> bool:
-    """Return whether a line within a quoted cell is a row that an unclosed quote took in.
-
-    It is if it looks like the row around it.
-    """
+    """Return whether a line in a quoted cell looks like a row that an unclosed quote swallowed."""
     alone = line.split(separator)
     return len(cells) > 1 and len(alone) >= len(cells) and _pattern(alone[0]) == _pattern(cells[0])
 
@@ -255,13 +252,9 @@ class TableFormat:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """One way to read a file.
+    """One way to read a file: a sheet, or a text with one `separator`.
 
-    Attributes:
-        name: sheet or separator, for messages.
-        head: its first rows, without empty ones.
-        rows: yields all rows from the first; only one table of a file can be read, and only once.
-        separator: of its cells; None for a workbook.
+    `head` has the first non-empty rows. `rows` may be called only once, for one table of a file.
     """
 
     name: str

@@ -1,7 +1,6 @@
 """Parse a column of times as a table writes them.
 
-All rows together decide whether dates begin with the day; if they do not, an error names the
-option.
+The rows together determine the order of day and month. If they cannot, an error names the option.
 """
 
 from __future__ import annotations
@@ -189,7 +188,7 @@ def is_day(text: str) -> bool:
 
 
 def day_of(text: str) -> str:
-    """Return a day without the midnight that databases write behind it."""
+    """Return a day without the midnight that databases append to it."""
     return _MIDNIGHT.sub("", text.strip())
 
 

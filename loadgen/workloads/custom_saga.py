@@ -43,10 +43,7 @@ def take_samples(data: Path, number: int) -> int:
 
 
 def _last_record(data: Path) -> int:
-    """Return the log's last record number, which is above that of any example placed so far.
-
-    For a data directory on which runs have placed examples without the file.
-    """
+    """Return an upper bound of the examples placed by runs that did not keep the file."""
     with closing(LogReader(place_at(data).read_log())) as reader:
         return reader.last_record
 

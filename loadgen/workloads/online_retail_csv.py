@@ -279,10 +279,7 @@ class _Sorter:
             self.trace.skipped[reason] += 1
 
     def has_whole(self, orders: int) -> bool:
-        """Return whether the first orders are complete.
-
-        They are when invoices are sorted and enough other orders have begun since.
-        """
+        """Return whether the first orders are complete: the file is sorted, and more followed."""
         return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 
     def finish(self) -> Trace:
@@ -375,7 +372,7 @@ class _Sequence:
 
 
 def _columns_of_lines(header: _Header) -> Iterator[int]:
-    """Yield the columns that may differ within an order: sorting by one would part its lines."""
+    """Yield the columns that may differ within an order: sorting by one would split the order."""
     invoice, *of_lines, customer, country = header.at
     yield from of_lines
     first = next((row.cells for row in header.rows() if not is_empty(row)), [])

@@ -95,7 +95,7 @@ COUNTRIES = (
 )
 # Share of lines whose quantity depends on the price; it gives the measured mean order value
 CHEAP_IS_MANY = 0.6
-# Number of points of a tabulated curve
+# Points in a tabulated curve
 TABLE = 65_536
 # A SKU has about four prices in a year, so the price belongs to the line
 PRICE_PERCENTS = (100, 100, 100, 85, 115)

@@ -50,16 +50,15 @@ class Work(NamedTuple):
 
 
 class Feed(Protocol):
-    """Where a driver gets its transactions; called under the driver's lock."""
+    """The source of a driver's transactions; called under the driver's lock."""
 
     def take(self) -> Work | None:
-        """Return the next transaction; None: none now, and none ever if nothing is in flight."""
+        """Return the next transaction, or None, which is final if nothing is in flight."""
 
     def again(self, number: int) -> Work:
         """Return the same transaction once more, for a retry."""
 
-    def settle(self, number: int, answer: Answer, code: str) -> None:
-        """Take the outcome of a transaction."""
+    def settle(self, number: int, answer: Answer, code: str) -> None: ...
 
 
 class SourceFeed(Feed, Protocol):
@@ -69,7 +68,7 @@ class SourceFeed(Feed, Protocol):
 
 
 class Source(Protocol):
-    """Where the transactions of a run come from, such as a workload."""
+    """A workload: the transactions of a run."""
 
     @property
     def run(self) -> str:
@@ -219,9 +218,7 @@ class Workload:
 class OrderFeed:
     """Orders in sequence; each return at its position, but only after its order has committed.
 
-    Attributes:
-        outcomes: outcome (`Answer`) of every order that was taken, by number; one byte each.
-        skipped: returns whose order did not commit.
+    Other returns are `skipped`. `outcomes` has one byte, an `Answer`, per order that was taken.
     """
 
     def __init__(self, workload: Workload) -> None:

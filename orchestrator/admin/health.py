@@ -49,12 +49,10 @@ class Advice(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
-    """The state of a deployment.
+    """The state of a deployment; if `unreadable` gives a reason, only `actors` is known.
 
-    Attributes:
-        without_reserve: databases that have used up their reserved space on a full disk.
-        unauthenticated: the address of a Ray cluster that others can reach without a token.
-        unreadable: why the database cannot be read; only `actors` is known in that case.
+    `without_reserve` lists the databases that have used up their reserved space on a full disk.
+    `unauthenticated` is the address of a Ray cluster that others can reach without a token.
     """
 
     actors: Sequence[Mapping[str, Any]]

@@ -306,11 +306,9 @@ class _Replay:
 class _Attempt:
     """One run of a transaction on top of the current states, which it does not change.
 
-    Attributes:
-        matches: whether it has ended as the real transaction did; if not, `problem` says how.
-        lacks_rows: it needed the result of a step that is not replayed, and no ledger has it.
-        choices: the index taken and the number of options, wherever several steps could be next.
-        has_conflict: whether the order of two of its steps may have mattered.
+    Unless it `matches` the real outcome, `problem` says why. It `lacks_rows` if it needed a result
+    that is neither replayed nor in a ledger. `choices` has the index taken and the number of
+    options wherever several steps could be next, and `has_conflict` says if their order may matter.
     """
 
     def __init__(

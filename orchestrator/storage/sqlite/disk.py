@@ -53,15 +53,13 @@ class DataFile(Protocol):
     def sync(self) -> None:
         """Make everything that was written durable."""
 
-    def close(self) -> None:
-        """Close the file."""
+    def close(self) -> None: ...
 
 
 class Lock(Protocol):
     """The right to write a database, held until `release` or the end of the process."""
 
-    def release(self) -> None:
-        """Release the lock."""
+    def release(self) -> None: ...
 
 
 class Files(Protocol):
@@ -111,8 +109,7 @@ class Files(Protocol):
     def remove(self, path: Path) -> None:
         """Remove a file, if it exists."""
 
-    def new_uuid(self) -> str:
-        """A new uuid for a database."""
+    def new_uuid(self) -> str: ...
 
 
 class _RealFile:
