@@ -27,7 +27,6 @@ Progress = Callable[[Tally, int], None]
 
 
 def workload_of(plan: Plan) -> Workload:
-    """Return all orders of a run: warm-up, measured and further ones."""
     count = plan.warm_up + arriving(plan) + plan.further
     return Workload(
         make_baskets(count, plan.seed, parse_lines(plan.lines or None)), orders=count, run=new_run()

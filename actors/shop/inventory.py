@@ -176,7 +176,6 @@ class Inventory(Service):
         state[f"order/{request.order_id}"] = order
 
     def rollback_reserve(self, state: State, request: ReserveRequest, result: Reserved) -> None:
-        """Release the reserved units."""
         for sku, quantity in result.allocation:
             key = f"sku/{sku}"
             on_hand, reserved, sold, returned, received = state[key]
@@ -230,7 +229,6 @@ class Inventory(Service):
         return Received(units=sum(line.quantity for line in request.lines))
 
     def commit_receive(self, state: State, request: ReceiveRequest, result: Received) -> None:  # noqa: ARG002 - the lines are in the request
-        """Add the goods to the stock."""
         units = sum_units((line.sku, line.quantity) for line in request.lines)
         for sku, quantity in units.items():
             key = f"sku/{sku}"
@@ -241,7 +239,6 @@ class Inventory(Service):
         """Do nothing, since nothing was held."""
 
     def query_stock(self, state: State, request: StockLookup) -> Stock | Refused:
-        """Return how many units of a SKU there are."""
         stock = state.get(f"sku/{request.sku}")
         if stock is None:
             return Refused(RefusalCode.UNKNOWN_SKU, f"never received into stock: {request.sku}")
@@ -249,7 +246,6 @@ class Inventory(Service):
         return Stock(on_hand=on_hand, reserved=reserved, available=on_hand - reserved)
 
     def query_order(self, state: State, request: OrderLookup) -> SoldOrder | Refused:
-        """Return the units that an order bought and returned."""
         order = state.get(f"order/{request.order_id}")
         if order is None:
             return _refuse_unknown(request.order_id)
@@ -423,7 +419,6 @@ class _OrderSums:
     reserved: int = 0
 
     def add(self, key: str, order: Any, checks: AuditChecks) -> None:
-        """Add one order, and check that no more is claimed back than was sold."""
         if not isinstance(order, dict):
             self.reserved += 1
             return

@@ -199,7 +199,6 @@ class PaymentIntents:
         return next((one for one in refunds if (one.get("metadata") or {}).get("key") == key), None)
 
     async def _pages(self, path: str, **query: str) -> AsyncIterator[dict[str, Any]]:
-        """Yield the objects on all pages of a list or search result."""
         cursor: dict[str, str] = {}
         while True:
             page = await self._send(f"{path}?{urlencode({**query, 'limit': 100, **cursor})}")

@@ -68,7 +68,6 @@ def line_cost(line: PricedLine) -> int:
 
 
 def is_goods(line: PricedLine) -> bool:
-    """Whether a line is of goods: neither a fee nor a voucher."""
     return line.unit_price_minor >= 0 and line.sku not in FEES
 
 

@@ -31,7 +31,6 @@ class Targets:
         self.place = place_at(data)
 
     def actors(self) -> list[str]:
-        """Return the names of all actors as a plan has them: log, services, shards."""
         record = self.record()
         return ["log", *record.services, *(f"shard-{index}" for index in range(record.shards))]
 

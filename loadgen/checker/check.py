@@ -100,7 +100,6 @@ def check_caps(limits: Limits, measured: dict[str, int], report: CheckReport) ->
 
 
 def check_enough(limits: Limits, report: CheckReport) -> None:
-    """Check N: the counts of the report are as high as required."""
     wanted = {
         "told_committed": limits.commits_min,
         "told_aborted": limits.aborts_min,

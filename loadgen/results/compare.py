@@ -69,7 +69,6 @@ class Comparison:
 
 
 def _settings(result: LoadResult) -> dict[str, Any]:
-    """Return all settings: of the load, of the deployment, and the seed."""
     settings = dict(result.settings)
     return {**settings.pop("deployment", {}), **settings, "seed": result.seed}
 

@@ -129,7 +129,6 @@ class Summary:
         return LoadResult.model_validate(self.to_json())
 
     def all_notes(self) -> list[str]:
-        """Return notes for the user: on the CPU times, on the latencies, and on the run."""
         found = [*self.usage.notes]
         if self._all_in_warm_up:
             found.append(

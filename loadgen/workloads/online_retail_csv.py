@@ -197,7 +197,6 @@ class _Header:
 
 
 def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
-    """Find the row that names the columns; there may be titles above it."""
     found: list[_Header] = []
     nearest: tuple[list[str], Row] | None = None
     for table in tables:

@@ -222,7 +222,6 @@ def _at(curve: Curve, probability: float, *, linear: bool = False) -> float:
 
 
 def parse_lines(text: str | None) -> LineRange | None:
-    """Parse `--lines`: a range such as `1-3`, or `2` for exactly two."""
     if text is None:
         return None
     found = _LINE_RANGE.fullmatch(text)

@@ -67,7 +67,6 @@ def query(
 
 
 def parse_object(text: str, argument: str, example: str) -> dict[str, Any]:
-    """Parse an argument that is a JSON object."""
     try:
         found = read_document(text.encode(errors="surrogateescape"))
     except DefiniteError as error:

@@ -178,7 +178,6 @@ def shipped(name: str) -> str:
 
 
 def tables(metrics_of: dict[str, Any]) -> RenderableType:
-    """List the counters and gauges of all actors, followed by their histograms."""
     keys, shares = ("metric", "actor", "labels"), ("p50", "p90", "p99", "max")
     values = output.make_table(*keys, "value", numbers=["value"])
     histograms = output.make_table(*keys, "count", *shares, numbers=["count", *shares])

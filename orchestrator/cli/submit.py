@@ -573,7 +573,6 @@ class Outcomes:
                 self._failed.append(outcome)
 
     def print_all(self) -> None:
-        """Print the outcomes on stdout, as text or JSON."""
         if self._kept is None:
             output.console().print(self._text(), markup=False)
             return

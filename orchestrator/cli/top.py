@@ -348,7 +348,6 @@ def _table(columns: Mapping[str, str], rows: list[dict[str, Any]], width: int) -
 
 
 def _cell(field: str, value: Any) -> Text | str:
-    """Format a field; numbers become strings, and everything else becomes `Text`."""
     if field == "breaker":
         return _breaker_text(value)
     if field == "codes":

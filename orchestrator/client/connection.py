@@ -337,7 +337,6 @@ class Connection:
         self._send(operations)
 
     def fail(self, text: str) -> None:
-        """Fail all pending and future requests."""
         self._failure = text
         self._fail_handles(text)
         self.queries.fail(text)
@@ -574,7 +573,6 @@ class AdmissionQueue:
         self._queued.discard(number)
 
     def take(self, count: int, now_s: float) -> list[SubmitRequest]:
-        """Take at most `count` requests for which there may be room now."""
         taken: list[SubmitRequest] = []
         for slot, queue in list(self._queues.items()):
             while queue and len(taken) < count and self._full_until_s.get(slot, 0.0) <= now_s:
@@ -587,7 +585,6 @@ class AdmissionQueue:
         return taken
 
     def take_ended(self, now_s: float) -> list[int]:
-        """Drop the expired requests, and return their numbers."""
         ended = []
         while self._deadlines and self._deadlines[0][0] <= now_s:
             _, number = heapq.heappop(self._deadlines)

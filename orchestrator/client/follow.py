@@ -171,7 +171,6 @@ class Follower:
         self._poll_on_demand(handle, goal)
 
     def receive(self, message: OutcomeMessage) -> None:
-        """Take the answer to one of `questions`."""
         _resolve(self.questions[message.number], message)
 
     def notify(self, number: int) -> None:
@@ -187,7 +186,6 @@ class Follower:
                 _resolve(poll.pause)
 
     def fail(self, text: str) -> None:
-        """Fail all pending and future requests."""
         with self._lock:
             self._failure = text
             handles, self._open = self._open, {}
@@ -387,7 +385,6 @@ class Follower:
 
 
 def backoff(first_s: float, last_s: float) -> Iterator[float]:
-    """Yield delays that double up to a limit."""
     while True:
         yield first_s
         first_s = min(2 * first_s, last_s)

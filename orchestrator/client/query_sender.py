@@ -97,7 +97,6 @@ class QuerySender:
         return handle
 
     def fail(self, text: str) -> None:
-        """Fail all pending and future queries."""
         with self._lock:
             self._failure = text
             waiting, self._waiting = self._waiting, {}

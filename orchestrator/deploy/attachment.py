@@ -78,7 +78,6 @@ class Deployment:
         return f"Deployment(data={data!r}, namespace={self.namespace!r}, owned={self.owned})"
 
     def update(self, record: DeploymentRecord) -> None:
-        """Take over the record of a restarted deployment."""
         self.record = record
         self.namespace, self.address, self.run = record.namespace, record.address, record.run
         self.dashboard, self.warnings = record.dashboard, record.warnings
@@ -151,7 +150,6 @@ class Deployment:
         return record is not None and (record.state, record.run) == ("serving", self.run)
 
     def wait_for_end(self) -> None:
-        """Wait at most `END_S_MAX` for the supervisor to exit."""
         wait_for_exit(self.record.owner, END_S_MAX)
 
     def server_pids(self) -> dict[str, int]:

@@ -20,5 +20,4 @@ class Finding(NamedTuple):
 
 
 def graded(check: str, health: Health, found: str, do: str) -> Finding:
-    """Return a finding that has the advice only if something is wrong."""
     return Finding(check, health, found, "" if health is Health.OK else do)

@@ -270,7 +270,6 @@ def answer_to(error: RaytxError) -> Response:
 def problem(
     status: int, code: str, detail: str, *, headers: Mapping[str, str] | None = None, **more: Any
 ) -> Response:
-    """A response with a problem document; `more` are its optional members."""
     title = HTTPStatus(status).phrase
     document = Problem(title=title, status=int(status), code=str(code), detail=detail, **more)
     return Response(encode(document), status, headers, "application/problem+json")

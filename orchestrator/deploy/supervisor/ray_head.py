@@ -272,7 +272,6 @@ def abandon() -> None:
 
 
 def own_processes() -> list[ProcessId]:
-    """Return the processes of this process's own head: its servers and all workers."""
     head = _Connection.head
     return (
         processes_of_head(head.temp_dir)

@@ -91,7 +91,6 @@ class Connection(PostgresSql):
             raise
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
-        """Run one statement; returns its rows, if it has any."""
         escaped = [_escape(one) if isinstance(one, str) else one for one in values]
         prepare = None if values and not query.startswith("DECLARE") else False
         cursor = self._cursor.execute(_numbered(query), escaped, binary=True, prepare=prepare)
