@@ -1,7 +1,5 @@
 """A user's own saga as a workload: its `example` inputs, after the app's `opening`."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import zlib
@@ -11,7 +9,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from raytx.loadgen.workloads.workload import Answer, NumberedFeed, Work
+from raytx.loadgen.workloads.workload import Answer, Feed, NumberedFeed, Work
 from raytx.orchestrator.core.saga import Saga, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
@@ -67,7 +65,7 @@ class Samples:
     def feed(self) -> NumberedFeed:
         return NumberedFeed(self._work, self.orders)
 
-    def opening(self) -> AppOpeningFeed:
+    def opening(self) -> Feed:
         return AppOpeningFeed(self._opening)
 
     def contents(self, orders: int) -> dict[str, int]:  # noqa: ARG002 - part of the port

@@ -5,8 +5,6 @@ sent is not stored, so its span starts at the earliest possible time, when the p
 voted.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing

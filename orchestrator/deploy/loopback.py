@@ -1,7 +1,5 @@
 """Recognizes addresses that only this machine can reach."""
 
-from __future__ import annotations
-
 import ipaddress
 
 

@@ -5,8 +5,6 @@ gateway tells clients where the actors listen, forwards the few calls that canno
 directly, and tracks which programs use an embedded deployment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

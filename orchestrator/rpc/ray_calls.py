@@ -4,8 +4,6 @@ After ActorDiedError or ActorUnavailableError a call may have been executed, and
 connection broke: see `raytx.orchestrator.rpc.transport`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

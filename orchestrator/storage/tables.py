@@ -10,25 +10,22 @@ from __future__ import annotations
 import sys
 import zlib
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.ids import partition_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
-
-    from raytx.orchestrator.core.counters import Histogram
-    from raytx.orchestrator.core.records import (
-        Act,
-        Decided,
-        Parked,
-        Pauses,
-        Resolved,
-        StoredTransaction,
-    )
-    from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.core.records import (
+    Act,
+    Decided,
+    Parked,
+    Pauses,
+    Resolved,
+    StoredTransaction,
+)
+from raytx.orchestrator.errors import DefiniteError
 
 # The values of one row, in the order of its table's columns
 Columns = tuple[Any, ...]

@@ -12,13 +12,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.counters import Histogram
 
 LABEL_LENGTH_MAX = 64
 QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}

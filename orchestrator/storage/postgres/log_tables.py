@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 
