@@ -22,7 +22,7 @@ from raytx.loadgen.place import load_seed_data
 from raytx.loadgen.results.summary import Summary
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.core.ids import partition_of_key
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 
 ORDERS = 2_000
@@ -55,7 +55,7 @@ class Recovery:
                     f"[bold red]kill -9[/bold red] {name} (pid {status['pid']}), orders in flight"
                 )
                 return
-        raise IndefiniteError(ErrorCode.UNREACHABLE, f"{name} does not answer: its pid is unknown")
+        raise unreachable_error(f"{name} does not answer: its pid is unknown")
 
     def watch(self, key: str, began_ns: int, ended_ns: int) -> None:
         """Observe an outcome; passed to `Driver` as `watch`."""

@@ -22,7 +22,7 @@ from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
 
 SEED_CONCURRENCY: Final = 8
 READY_S_MAX: Final = 300.0
@@ -164,9 +164,7 @@ def driver_processes(
                 child.pipe.send(None if baskets is None else baskets.part(index, plan.processes))
         for child in children:
             if not child.pipe.poll(READY_S_MAX):
-                raise IndefiniteError(
-                    ErrorCode.UNREACHABLE, f"{child.name} was not ready within {READY_S_MAX:.0f} s"
-                )
+                raise unreachable_error(f"{child.name} was not ready within {READY_S_MAX:.0f} s")
             _receive(child)
         yield MultiProcessRun(children)
         for child in children:
@@ -188,9 +186,7 @@ def _receive(child: _Child) -> Any:
     try:
         message = child.pipe.recv()
     except EOFError:
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"{child.name} has died; its orders may have been placed"
-        ) from None
+        raise unreachable_error(f"{child.name} has died; its orders may have been placed") from None
     if isinstance(message, _Failure):
         raise message.kind(message.code, f"{child.name}: {message.text}")
     return message

@@ -399,3 +399,8 @@ def invalid_input(message: str) -> DefiniteError:
 def config_error(message: str) -> DefiniteError:
     """Make an E_CONFIG error, whose message names the setting and says what to do."""
     return DefiniteError(ErrorCode.CONFIG, message)
+
+
+def unreachable_error(message: str) -> IndefiniteError:
+    """Make an E_UNREACHABLE error, after which a request may or may not have taken effect."""
+    return IndefiniteError(ErrorCode.UNREACHABLE, message)

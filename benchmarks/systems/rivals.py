@@ -10,7 +10,7 @@ from typing import Any, Self
 import uvloop
 
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import unreachable_error
 
 # Functions that run one order: key and input to the code of an abort, "" if it committed
 PlaceAsync = Callable[[str, dict[str, Any]], Awaitable[str]]
@@ -92,7 +92,7 @@ def _settle(handle: Handle, code: str) -> None:
 
 def _fail(handle: Handle, error: Exception) -> None:
     problem = f"{type(error).__name__}: {error}"
-    handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, problem))
+    handle.settle(None, unreachable_error(problem))
 
 
 Lines = Sequence[Mapping[str, Any]]

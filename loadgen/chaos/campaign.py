@@ -35,7 +35,7 @@ from raytx.loadgen.workloads.apps import APPEND, MIXED, example_app
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.settings import Settings, Transport, make_settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -219,7 +219,7 @@ class CliDeployment:
         ended = self.raytx("up", *self._options)
         if ended.returncode:
             message = f"raytx up: {ended.stderr.strip()[-1_000:]}"
-            raise IndefiniteError(ErrorCode.UNREACHABLE, message)
+            raise unreachable_error(message)
 
     def down(self) -> None:
         self.raytx("down")

@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 
 from raytx.orchestrator.deploy.leftovers import processes_of_head
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive, wait_for_end
@@ -37,7 +37,7 @@ class Targets:
     def record(self) -> DeploymentRecord:
         record = self.place.record()
         if record is None:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, f"nothing ever ran on {self.place.path}")
+            raise unreachable_error(f"nothing ever ran on {self.place.path}")
         return record
 
     def actor(self, name: str) -> ProcessId | None:

@@ -37,7 +37,7 @@ from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import RaytxError, unreachable_error
 
 # After a restart, the driver places this many of its last orders again
 REPEATED = 512
@@ -115,7 +115,7 @@ class LoadProcess:
         if not self._placing:
             message = f"the load driver did not start (exit code {process.poll()}): see {log}"
             self.kill()
-            raise IndefiniteError(ErrorCode.UNREACHABLE, message)
+            raise unreachable_error(message)
 
     def kill(self) -> bool:
         was_running = not self.ended

@@ -19,7 +19,7 @@ from typing import Self
 import psutil
 
 from raytx.orchestrator.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
+from raytx.orchestrator.errors import DefiniteError, config_error, unreachable_error
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 
 # Ray resources of the nodes that may run actors with a database, and shards
@@ -109,7 +109,7 @@ class RayCluster:
                 return self.nodes[ip]
             _end(process)
         last = log.read_text(errors="replace").strip()[-500:]
-        raise IndefiniteError(ErrorCode.UNREACHABLE, f"no Ray node started at {ip}: {last}")
+        raise unreachable_error(f"no Ray node started at {ip}: {last}")
 
     def end(self, ip: str) -> None:
         _end(self.nodes.pop(ip).process)

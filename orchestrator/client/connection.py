@@ -42,10 +42,10 @@ from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.errors import (
     ErrorCode,
-    IndefiniteError,
     OverloadedError,
     RaytxError,
     RefusedForNowError,
+    unreachable_error,
 )
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.connection import SocketTransport
@@ -247,9 +247,7 @@ class Connection:
         request = make(number)
         with self._lock:
             if self._closed or self._failure:
-                raise IndefiniteError(
-                    ErrorCode.UNREACHABLE, self._failure or "this client is closed"
-                )
+                raise unreachable_error(self._failure or "this client is closed")
             self._handles[number], self._requests[number] = handle, request
             if wait_ms and isinstance(request, SubmitRequest):
                 self._admission_ends_s[number] = self._now_s() + wait_ms / 1000
@@ -310,10 +308,9 @@ class Connection:
 
     def leave_to_parent(self) -> None:
         """After a fork, fail the child's copies of pending handles."""
-        error = IndefiniteError(
-            ErrorCode.UNREACHABLE,
+        error = unreachable_error(
             "the request belongs to the process that this one was forked from, which gets its "
-            "outcome: retry here with the same key",
+            "outcome: retry here with the same key"
         )
         for handle in list(self._handles.values()):
             handle.leave_to_parent(error)
@@ -346,7 +343,7 @@ class Connection:
         with self._lock:
             handles, self._handles = list(self._handles.values()), {}
         for handle in handles:
-            handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
+            handle.settle(None, unreachable_error(text))
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -479,10 +476,9 @@ class Connection:
         """
         is_temporary = isinstance(error, RefusedForNowError) or error.code == ErrorCode.DISK_FULL
         if is_temporary and number in self._in_doubt:
-            error = IndefiniteError(
-                ErrorCode.UNREACHABLE,
+            error = unreachable_error(
                 f"the request was sent again after a lost connection, and one copy was refused "
-                f"({error}); the other one may still be executed: retry with the same key",
+                f"({error}); the other one may still be executed: retry with the same key"
             )
         if (handle := self._drop(number)) is not None:
             handle.settle(None, error)
@@ -671,7 +667,7 @@ class InheritedConnection:
     def __getattr__(self, name: str) -> Any:
         with self._lock:
             if self._closed:
-                raise IndefiniteError(ErrorCode.UNREACHABLE, "this client is closed")
+                raise unreachable_error("this client is closed")
             if self._own is None:
                 self._own = self._reopen()
         return getattr(self._own, name)

@@ -36,7 +36,7 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
     Until,
 )
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
 
 POLL_S_MIN, POLL_S_MAX = 0.25, 5.0
 # A flow that is about to wake, or a submit that is about to be durable, takes milliseconds
@@ -190,7 +190,7 @@ class Follower:
             self._failure = text
             handles, self._open = self._open, {}
         for handle in handles:
-            handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
+            handle.settle(None, unreachable_error(text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
         # The parent's thread may have held the lock at the fork
@@ -204,7 +204,7 @@ class Follower:
                 self._open[handle] = None
                 self._loop.call_soon_threadsafe(callback, *args)
                 return
-        handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, self._failure))
+        handle.settle(None, unreachable_error(self._failure))
 
     def _spawn(self, work: Callable[[], Any]) -> None:
         if not self._failure:
@@ -263,10 +263,9 @@ class Follower:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s and timeout_s + wait_ms / 1000):
                 return await self._signal(make, wait_ms)
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
+        raise unreachable_error(
             f"no answer within {timeout_s:g} s, so the event may or may not have been accepted: "
-            "send it again",
+            "send it again"
         )
 
     async def _signal(self, make: Callable[[int], SignalRequest], wait_ms: int) -> str:
@@ -285,10 +284,9 @@ class Follower:
             elif message.code == ErrorCode.UNKNOWN and left_s > 0:
                 await asyncio.sleep(min(next(delays), left_s))
             elif is_in_doubt and (message.code in _TEMPORARY or message.retry_after_ms):
-                raise IndefiniteError(
-                    ErrorCode.UNREACHABLE,
+                raise unreachable_error(
                     "the event was sent again after a lost connection, and one copy was refused "
-                    f"({error_of(message)}); the other may still be accepted: send it again",
+                    f"({error_of(message)}); the other may still be accepted: send it again"
                 )
             else:
                 raise error_of(message)
@@ -419,4 +417,4 @@ def _resolve(future: asyncio.Future[Any], result: Any = None) -> None:
 
 
 def _abandoned() -> IndefiniteError:
-    return IndefiniteError(ErrorCode.UNREACHABLE, "the request was abandoned before its answer")
+    return unreachable_error("the request was abandoned before its answer")

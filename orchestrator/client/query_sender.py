@@ -32,6 +32,7 @@ from raytx.orchestrator.errors import (
     IndefiniteError,
     OverloadedError,
     RaytxError,
+    unreachable_error,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
@@ -82,7 +83,7 @@ class QuerySender:
         handle, number = QueryHandle(), next(self._numbers)
         with self._lock:
             if self._failure:
-                raise IndefiniteError(ErrorCode.UNREACHABLE, self._failure)
+                raise unreachable_error(self._failure)
             if is_full := len(self._waiting) >= WAITING_MAX:
                 wake = False
             else:
@@ -101,7 +102,7 @@ class QuerySender:
             self._failure = text
             waiting, self._waiting = self._waiting, {}
         for one in waiting.values():
-            one.handle.settle(None, IndefiniteError(ErrorCode.UNREACHABLE, text))
+            one.handle.settle(None, unreachable_error(text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
         for one in list(self._waiting.values()):
@@ -158,9 +159,7 @@ class QuerySender:
         self._clients[waiting.service].forget(number)
         problem = self._problems.get(waiting.service, "")
         text = f"service {waiting.service!r} has not answered within {waiting.timeout_s:g} s"
-        waiting.handle.settle(
-            None, IndefiniteError(ErrorCode.UNREACHABLE, f"{text}{problem and f': {problem}'}")
-        )
+        waiting.handle.settle(None, unreachable_error(f"{text}{problem and f': {problem}'}"))
 
 
 class SnapshotReader:
@@ -182,9 +181,7 @@ class SnapshotReader:
                     except IndefiniteError as error:
                         problem = error.message
                     await asyncio.sleep(next(delays))
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"no snapshot within {timeout_s:g} s: {problem}"
-        )
+        raise unreachable_error(f"no snapshot within {timeout_s:g} s: {problem}")
 
     async def _attempt(self, queries: Mapping[str, SnapshotQuery]) -> Snapshot:
         position = _POSITIONS.decode(await self._position_port.call(b""))
@@ -221,7 +218,7 @@ class SnapshotReader:
             is_ready = any(reply.code != ErrorCode.NOT_READY for reply in found)
             for reply in found:
                 if reply.code == ErrorCode.EXPIRED or not is_ready:
-                    raise IndefiniteError(ErrorCode.UNREACHABLE, reply.message)
+                    raise unreachable_error(reply.message)
                 if reply.code != ErrorCode.NOT_READY:
                     replies[reply.number] = reply
             requests = [request for request in requests if request.number not in replies]

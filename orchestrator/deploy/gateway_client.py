@@ -15,7 +15,7 @@ import msgspec
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION
 from raytx.orchestrator.deploy.record import RecordWatch
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session
 from raytx.orchestrator.rpc.framing import (
     RESPONSES,
@@ -278,4 +278,4 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
 
 
 def _unreachable(why: str) -> IndefiniteError:
-    return IndefiniteError(ErrorCode.UNREACHABLE, why)
+    return unreachable_error(why)

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 
@@ -52,15 +52,11 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     while True:
         record = place.running()
         if record is None:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"no deployment runs on {place.data}: start one (`raytx up`)"
-            )
+            raise unreachable_error(f"no deployment runs on {place.data}: start one (`raytx up`)")
         if record.state == "serving":
             return record
         if time.monotonic() > until_s:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"the deployment on {place.data} is still starting"
-            )
+            raise unreachable_error(f"the deployment on {place.data} is still starting")
         time.sleep(POLL_S)
 
 

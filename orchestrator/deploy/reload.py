@@ -16,7 +16,7 @@ from pathlib import Path
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
 from raytx.orchestrator.deploy.record import POLL_S, RELOAD_S_MAX, wait_for_deployment
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, config_error
+from raytx.orchestrator.errors import config_error, unreachable_error
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
 
@@ -97,8 +97,7 @@ def _wait(place: Place, before: DeploymentRecord) -> DeploymentRecord:
         if record is not None and record.state == "serving" and record.run != before.run:
             return record
         time.sleep(POLL_S)
-    raise IndefiniteError(
-        ErrorCode.UNREACHABLE,
+    raise unreachable_error(
         f"the deployment on {place.data} did not start again: see {place.path}/logs, then "
-        "`raytx down` and `raytx up`",
+        "`raytx down` and `raytx up`"
     )

@@ -10,7 +10,7 @@ import psutil
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
 from raytx.orchestrator.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, config_error
+from raytx.orchestrator.errors import RaytxError, config_error, unreachable_error
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import (
@@ -62,18 +62,16 @@ def reload_cluster(
         return None
     check_deploy(place, record.app, wanted, import_path(), progress)
     if not read_lease(place.url).is_held(LEASE_S):
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)",
+        raise unreachable_error(
+            f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)"
         )
     progress("restarting with the new code")
     place.store_code(wanted.digest, pack_code(place.path, wanted))
     send_request(place.url, wanted.digest)
     state = _wait(place, _is_settled, RELOAD_S_MAX)
     if state.request or state.record is None or state.record.state != "serving":
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            f"the deployment on {place.data} did not start again: see its supervisor's log",
+        raise unreachable_error(
+            f"the deployment on {place.data} did not start again: see its supervisor's log"
         )
     return state.record
 

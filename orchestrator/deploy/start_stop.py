@@ -17,7 +17,7 @@ from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
@@ -71,9 +71,7 @@ def bring_up(
         raise
     record = place.running()
     if record is None:
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"the deployment on {place.data} stopped right after it started"
-        )
+        raise unreachable_error(f"the deployment on {place.data} stopped right after it started")
     return record, supervisor
 
 
@@ -194,9 +192,7 @@ def _await_serving(
             return
     code = supervisor.wait()
     why = "" if foreground else f"; the end of {_log_path(place)}: {_tail(_log_path(place))}"
-    raise IndefiniteError(
-        ErrorCode.UNREACHABLE, f"the supervisor ended with exit code {code} before it served{why}"
-    )
+    raise unreachable_error(f"the supervisor ended with exit code {code} before it served{why}")
 
 
 def _tail(path: Path) -> str:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol, cast
 
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.rpc.framing import (
     ADDRESSES,
     ENVELOPE_BYTES,
@@ -303,4 +303,4 @@ _SESSIONS: weakref.WeakSet[Session] = weakref.WeakSet()
 
 
 def _unreachable(actor: str, why: str) -> IndefiniteError:
-    return IndefiniteError(ErrorCode.UNREACHABLE, f"{actor}: {why}")
+    return unreachable_error(f"{actor}: {why}")

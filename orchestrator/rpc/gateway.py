@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.server import Endpoint, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
@@ -112,7 +112,7 @@ class Gateway:
     async def _stay(self, pid: int) -> bytes:
         """Count a user until its connection ends; never answered."""
         if self._over:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "the deployment is shutting down")
+            raise unreachable_error("the deployment is shutting down")
         self._users[pid] += 1
         try:
             await self._loop.create_future()

@@ -13,7 +13,7 @@ import ray
 from ray.exceptions import RayError
 
 from raytx.orchestrator.core.settings import Transport
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.connection import SocketTransport
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort
 
@@ -46,8 +46,8 @@ class RayPort:
                 return bytes(await self._bound.remote(payload))
         except (RayError, ValueError, TimeoutError, ConnectionError) as error:
             self._bound = None
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"{self._actor} did not answer ({type(error).__name__})"
+            raise unreachable_error(
+                f"{self._actor} did not answer ({type(error).__name__})"
             ) from None
 
     async def _resolve(self) -> Any:

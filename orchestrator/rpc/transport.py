@@ -24,7 +24,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
     encode,
 )
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import IndefiniteError, unreachable_error
 from raytx.orchestrator.telemetry.event_log import log_event
 
 LOG_ACTOR = "log"
@@ -196,9 +196,7 @@ class RemoteOwners:
             async with asyncio.timeout(INQUIRE_S_MAX):
                 return _COMMANDS.decode(await method.call(msgspec.msgpack.encode(inquiries)))
         except TimeoutError:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"{shard_actor(shard)} did not answer in time"
-            ) from None
+            raise unreachable_error(f"{shard_actor(shard)} did not answer in time") from None
 
 
 async def call_until_answered(call: Callable[[], Awaitable[T]], pause_s: float = RETRY_S) -> T:

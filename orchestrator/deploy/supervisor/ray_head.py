@@ -46,7 +46,7 @@ from raytx.orchestrator.deploy.record import actor_names
 from raytx.orchestrator.deploy.supervisor import ray_worker
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, config_error
+from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
@@ -228,8 +228,8 @@ def start_dashboard() -> None:
         try:
             servers.start_dashboard()
         except Exception as error:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"Ray's dashboard did not start: {first_line(error)}"
+            raise unreachable_error(
+                f"Ray's dashboard did not start: {first_line(error)}"
             ) from error
 
 
@@ -358,9 +358,7 @@ def _start(
     except Exception as error:
         _end_servers(temp_dir)
         _restore_environment()
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"Ray did not start: {first_line(error)}"
-        ) from error
+        raise unreachable_error(f"Ray did not start: {first_line(error)}") from error
     _Connection.ours = True
     _Connection.head = Head(
         address,
@@ -383,9 +381,8 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
         _restore_environment()
         if isinstance(error, IndefiniteError):
             raise
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            f"Ray at {address}: {first_line(error)} (this machine must be one of its nodes)",
+        raise unreachable_error(
+            f"Ray at {address}: {first_line(error)} (this machine must be one of its nodes)"
         ) from error
     _Connection.ours = True
     _Connection.head = Head(context.address_info["gcs_address"], own=False)
@@ -404,9 +401,7 @@ def cluster_id(address: str) -> bytes:
             ask = NodeInfoGcsServiceStub(channel).GetClusterId
             return bytes(ask(GetClusterIdRequest(), timeout=PROBE_S_MAX).cluster_id)
         except grpc.RpcError as error:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"Ray at {address} {_refusal(error)}"
-            ) from None
+            raise unreachable_error(f"Ray at {address} {_refusal(error)}") from None
 
 
 def _refusal(error: grpc.RpcError) -> str:
@@ -527,13 +522,11 @@ def find_actor(namespace: str, name: str) -> Any:
     """Return the Ray handle of an actor; raises E_UNREACHABLE if it is not running."""
     # Otherwise Ray would start a cluster of its own to look in
     if not ray.is_initialized():
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE, f"actor {name}: this process is not connected to Ray any more"
-        )
+        raise unreachable_error(f"actor {name}: this process is not connected to Ray any more")
     try:
         return ray.get_actor(name, namespace=namespace)
     except (ValueError, RayError, ConnectionError) as error:
-        raise IndefiniteError(ErrorCode.UNREACHABLE, f"actor {name}: {first_line(error)}") from None
+        raise unreachable_error(f"actor {name}: {first_line(error)}") from None
 
 
 def kill_actors(namespace: str, names: list[str]) -> None:

@@ -18,7 +18,7 @@ from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Format
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Columns, Sql
@@ -150,7 +150,7 @@ def describe(error: psycopg.Error) -> str:
 def user_error(url: DatabaseUrl, error: psycopg.Error) -> RaytxError:
     if may_pass(error):
         remedy = error.diag.message_hint or "check the server, the URL and the password"
-        return IndefiniteError(ErrorCode.UNREACHABLE, f"{url.text}: {describe(error)}; {remedy}")
+        return unreachable_error(f"{url.text}: {describe(error)}; {remedy}")
     return DefiniteError(ErrorCode.DATA_DIR, f"{url.text}: {describe(error)}")
 
 

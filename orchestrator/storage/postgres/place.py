@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
     DeploymentRecord,
@@ -140,7 +140,7 @@ class PostgresPlace(Place):
                 connection.rows("UPDATE deployment SET run = ?", [run])
         elif not self.lease.write(BEGIN_S_MAX, run=run):
             why = "another supervisor has taken over" if self.lease.is_lost else "no answer"
-            raise IndefiniteError(ErrorCode.UNREACHABLE, f"{self.data}: no run can begin: {why}")
+            raise unreachable_error(f"{self.data}: no run can begin: {why}")
 
     def end_run(self, services: Iterable[str]) -> None:
         """Open every store under a run without actors, which fences any actor that is left."""
@@ -151,7 +151,7 @@ class PostgresPlace(Place):
                 with suppress(DefiniteError):
                     (self.open_service(service, run) if service else self.open_log(run)).close()
         except StoreError as error:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, f"{error}: repeat `raytx down`") from error
+            raise unreachable_error(f"{error}: repeat `raytx down`") from error
 
     def hold(self, must_stop: Callable[[], None]) -> None:
         if not self.exists():
