@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.local import JournalReader, LocalService, row_history
@@ -22,22 +25,16 @@ from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app_loop import with_app_loop
-from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.runtime.participant import (
+    LedgerReader,
+    LedgerRow,
+    LocalParticipant,
+    ServiceAudit,
+    StepState,
+    Watch,
+)
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import Snapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from pydantic import BaseModel
-
-    from raytx.orchestrator.runtime.participant import (
-        LedgerReader,
-        LedgerRow,
-        LocalParticipant,
-        StepState,
-        Watch,
-    )
 
 __all__ = ["Call", "NotYet", "Operation", "Refused", "SerializableService", "Service", "State"]
 
