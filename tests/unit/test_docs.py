@@ -73,9 +73,9 @@ def test_the_pages_name_only_codes_that_exist() -> None:
         assert set(CODE.findall(path.read_text())) - known == set(), path.name
 
 
-def test_the_verification_page_names_every_fault_those_on_actors_first() -> None:
+def test_the_page_on_tests_names_every_fault_those_on_actors_first() -> None:
     section = (
-        (ROOT / "docs/contributing/verification.md")
+        (ROOT / "tests/README.md")
         .read_text()
         .partition("| Fault | Action |")[2]
         .partition("\n\n")[0]
