@@ -52,6 +52,8 @@ plugins:
               - "!^(act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build|pack|flow_control)$"
               - "!^(validate_input|encode_input|decode_input|business_key_of|opening_inputs)$"
               - "!^(delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader)$"
+              - "!^(encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable)$"
+              - "!^(external_operations|payload|draw|draw_saga|add)$"
               - "!^(bound|local)(_|$)"
 
 nav:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
+from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,6 +40,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs/reference"
 PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
+_REMARK: Final = re.compile(r"; exit \d.*|\. The deployment need not be running")
 _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
 
 
@@ -65,27 +67,14 @@ def ledger_table() -> str:
 
 
 def commands_table() -> str:
-    """Every command with the options that it has besides `--data` and `--help`."""
+    """Every command with its purpose, without the remarks that the page makes for all of them."""
     group: Any = typer.main.get_command(cli)
     rows = []
     for name, command in group.commands.items():
         arguments = [_argument(one) for one in command.params if one.param_type_name == "argument"]
-        options = [
-            option
-            for one in command.params
-            if one.param_type_name == "option"
-            for option in (*one.opts, *one.secondary_opts)
-            if option.startswith("--") and option not in {"--data", "--help"}
-        ]
-        about = str(command.help).strip().partition("\n")[0].rstrip(".")
-        rows.append(
-            (
-                f"`{' '.join(['raytx', name, *arguments])}`",
-                about,
-                " ".join(f"`{option}`" for option in options),
-            )
-        )
-    return _table(("Command", "Purpose", "Options"), rows)
+        summary = str(command.help).strip().partition("\n")[0].rstrip(".")
+        rows.append((f"`{' '.join([name, *arguments])}`", _REMARK.sub("", summary)))
+    return _table(("Command", "Purpose"), rows)
 
 
 def fields_table(model: type[BaseModel]) -> str:
@@ -117,7 +106,11 @@ def limits_table() -> str:
                 f"{DEADLINE_MS_DEFAULT // 1_000} s",
                 "the transaction aborts",
             ),
-            ("longest deadline", f"{DEADLINE_MS_MAX // 3_600_000} h", "`E_INVALID_INPUT`"),
+            (
+                "longest deadline or `wait_ms`",
+                f"{DEADLINE_MS_MAX // 3_600_000} h",
+                "`E_INVALID_INPUT`",
+            ),
             ("idempotency key", f"{KEY_BYTES_MAX} bytes of UTF-8", "`E_INVALID_KEY`"),
             ("encoded input", f"{INPUT_BYTES_MAX // 1024**2} MiB", "`E_TOO_LARGE`"),
             ("open transactions per shard (`open_transactions_max`)", open_max, "`E_OVERLOADED`"),
@@ -152,9 +145,13 @@ def limits_table() -> str:
 def errors_table() -> str:
     """Every code of raytx, under a heading that can be linked to."""
     return "".join(
-        f"\n## {code.value}\n\n*{'Definite' if entry.definite else 'Indefinite'} "
-        f"({entry.raised_by}).* {_sentence(entry.meaning)} {_sentence(entry.remedy)}\n"
-        for code, entry in CATALOGUE.items()
+        f"\n## {title}\n"
+        + "".join(
+            f"\n### {code.value}\n\n{_sentence(entry.meaning)} {_sentence(entry.remedy)}\n"
+            for code, entry in CATALOGUE.items()
+            if entry.definite is definite
+        )
+        for title, definite in (("Definite errors", True), ("Indefinite errors", False))
     )
 
 
@@ -166,14 +163,12 @@ def refusals_table() -> str:
 
 
 def metrics_table() -> str:
-    """Every metric."""
-    return _table(
-        ("Name", "Type", "Labels", "Meaning"),
-        [
-            (f"`{metric.name}`", metric.type.value, ", ".join(metric.labels), metric.about)
-            for metric in METRICS.values()
-        ],
-    )
+    """Every metric with its labels, by type."""
+    lines: dict[str, str] = defaultdict(str)
+    for metric in METRICS.values():
+        labels = f" ({', '.join(metric.labels)})" if metric.labels else ""
+        lines[metric.type.value] += f"- `{metric.name}`{labels}: {metric.about}\n"
+    return "".join(f"\n### {kind.capitalize()}s\n\n{text}" for kind, text in lines.items())
 
 
 def events_table() -> str:
@@ -260,6 +255,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _argument(argument: Any) -> str:
+    if " " in (argument.metavar or ""):
+        return str(argument.metavar)
     name = str(argument.metavar or argument.name.upper()).strip("[].")
     name = name if argument.required else f"[{name}]"
     return f"{name}..." if argument.nargs == -1 else name

@@ -1,9 +1,9 @@
 """Screenshots of the console at 1280 and 390 px, and of `raytx top` while a service is down.
 
-    PYTHONPATH=.:tests python -m integration.console_pictures --out docs/images
+    PYTHONPATH=.:tests python -m integration.console_pictures --out build/pictures
 
-The first app has letters that cannot be delivered, the second is a shop under load whose payment
-service is stopped.
+The apps are the manual's marketplace, letters that cannot be delivered, and a shop under load
+whose payment service is stopped. The manual keeps only the pictures that its pages show.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from rich.console import Console
 from rich.text import Text
 
 from integration.console_browser import DESK, PHONE, opened_page, running_browser, running_console
+from manual import ROOT
 from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 WIDTHS = {"": DESK, "-phone": PHONE}
+ABOVE_THE_STEPS = {"x": 0, "y": 0, "width": DESK["width"], "height": 570}
 LETTERS = 6
 # Rows, columns
 TERMINAL_SIZE = (40, 124)
@@ -51,8 +53,33 @@ def main(
     """Take all screenshots."""
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="raytx-pictures-") as temporary:
+        marketplace(Path(temporary) / "marketplace", out)
         letters(Path(temporary) / "letters", out)
         shop(Path(temporary) / "shop", out, rate, seconds)
+
+
+def marketplace(data: Path, out: Path) -> None:
+    """Show a flow that has passed 3-D Secure and waits for its review."""
+    sys.path.append(str(ROOT / "docs/examples"))
+    items = [
+        {"seller": seller, "sku": sku, "quantity": 1, "price_minor": 60_000}
+        for seller, sku in (("ash", "desk"), ("birch", "lamp"))
+    ]
+    order = {"items": items, "card": "3ds-visa", "country": "GB"}
+    with (
+        connect(data, app="marketplace:app") as client,
+        running_console(data) as url,
+        running_browser() as browser,
+        opened_page(browser, url) as page,
+    ):
+        handle = client.submit("checkout", order, key="order-1042")
+        handle.waiting().answer(60)
+        client.signal("verification", {"approved": True}, key=handle.key).answer(60)
+        waiting = handle.waiting().answer(60)
+        page.goto("/")
+        page.locator(".connection-attached").wait_for()
+        _take(page, out, "sleeping", f"/transactions/{waiting.transaction}")
+        page.screenshot(path=out / "console-flow.png", clip=ABOVE_THE_STEPS)
 
 
 def letters(data: Path, out: Path) -> None:

@@ -13,11 +13,12 @@ from integration.shop import running
 from manual import OUTPUTS, write_examples
 
 RUN_S_MAX = 150
-# The server's lifespan starts the deployment, which the other two examples then share
+# The server's lifespan starts the deployment, which the other examples then share
 TRIPS = """
 import asyncio, runpy
 import httpx2
 from place import place
+from report import free_seats
 from web import api
 
 async def main():
@@ -27,6 +28,7 @@ async def main():
         async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api)) as http:
             print((await http.put("http://localhost/trips/alan", json=trip)).json())
         print((await asyncio.to_thread(place, api.state.client, "trip", trip, "again")).code)
+        print(await asyncio.to_thread(free_seats, api.state.client))
 
 asyncio.run(main())
 """
@@ -78,7 +80,7 @@ def test_the_example_of_the_readme_prints_the_same_twice(tmp_path: Path) -> None
 def test_the_tutorial_and_the_clients_of_its_app(tmp_path: Path) -> None:
     write_examples(tmp_path)
     booked = "{'booked': True, 'code': ''}"
-    assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL"]
+    assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]
 
 
 def test_the_shop_prints_the_same_twice_and_serves_the_outcome(head: None, tmp_path: Path) -> None:

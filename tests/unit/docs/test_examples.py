@@ -19,7 +19,7 @@ from raytx.loadgen.cli import cli
 from raytx.testing import check_app, given
 
 RUN_HERE = {"airline", "trips", "wallets", "cards", "approvals", "bills", "spans", "shop_on_ray"}
-TEST_MODULES = {"test_trips", "test_wallets", "test_cards"}
+TEST_MODULES = {"test_trips", "test_wallets", "test_cards", "test_approvals"}
 RUN_ELSEWHERE = {
     "unit/docs/test_http_page.py": {"points", "points_for_tests"},
     "integration/test_readme.py": {
@@ -95,11 +95,11 @@ def test_the_tests_in_the_manual_pass(examples: Path, name: str) -> None:
         test()
 
 
-@pytest.mark.parametrize("name", ["wallets", "cards"])
+@pytest.mark.parametrize("name", ["wallets", "cards", "bills", "approvals"])
 def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
     app = importlib.import_module(name).app
     reports = check_app(app, cases=20)
-    assert len(reports) == len(app.services)
+    assert len(reports) == len(app.services) + sum(saga.is_flow for saga in app.sagas)
     for report in reports:
         assert report.ok, report
 
@@ -107,28 +107,47 @@ def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
 def test_the_bug_of_the_tutorial_is_reported_as_shown(examples: Path) -> None:
     page = (ROOT / "docs/tutorial/break-it.md").read_text()
     (diff,) = blocks("diff", page)
-    before, after = (line[1:] for line in diff.splitlines())
-    (examples / "airline.py").write_text(EXAMPLES["airline"].replace(before, after))
-    ended = CliRunner().invoke(cli, ["test", "trips:trip", "--only", "contract"])
+    source = EXAMPLES["trips"]
+    for hunk in diff.split("@@\n"):
+        before, after = (
+            "".join(line[1:] for line in hunk.splitlines(keepends=True) if line[0] != other)
+            for other in "+-"
+        )
+        assert before in source
+        source = source.replace(before, after)
+    (examples / "trips.py").write_text(source)
+    command = ["test", "trips:trip", "--only", "contract"]
+    ended = CliRunner().invoke(cli, command)
     assert ended.exit_code == 1, ended.output
-    (shown,) = re.findall(r"\[\.\.\.\]\n(book: .*?)\[\.\.\.\]", page, re.DOTALL)
+    (shown,) = re.findall(r"\[\.\.\.\]\n(trip: .*?)\[\.\.\.\]", page, re.DOTALL)
     assert shown in ended.stdout
+
+    (examples / "trips.py").write_text(source.replace("datetime.now()", "tx.now"))
+    del sys.modules["trips"]
+    repaired = CliRunner().invoke(cli, command)
+    assert repaired.exit_code == 0, repaired.output
 
 
 @pytest.mark.parametrize(
-    ("order_id", "approved", "status", "code"),
-    [
-        ("o-1", True, "COMMITTED", ""),
-        ("o-1", False, "ABORTED", "REJECTED"),
-        ("another", True, "ABORTED", "E_TIMEOUT"),
-    ],
+    ("approved", "status", "code", "left"),
+    [(True, "COMMITTED", "", 995), (False, "ABORTED", "REJECTED", 1_000)],
 )
-def test_an_order_follows_its_verdict(
-    examples: Path, order_id: str, approved: bool, status: str, code: str
+def test_a_withdrawal_follows_its_verdict(
+    examples: Path, approved: bool, status: str, code: str, left: int
 ) -> None:
     scenario = given(importlib.import_module("approvals").app)
-    scenario = scenario.submitted("order", {"order_id": "o-1"}, deadline_ms=5_000)
-    scenario.submitted("verdict", {"order_id": order_id, "approved": approved}).expect(status, code)
+    scenario = scenario.submitted("withdraw", {"owner": "ann", "amount_minor": 5})
+    ended = scenario.signalled("approval", {"approved": approved}).expect(status, code)
+    assert ended.stored("wallets") == {"ann": left}
+
+
+def test_the_host_covers_the_share_that_a_guest_cannot_pay(examples: Path) -> None:
+    shares = [{"owner": "ann", "amount_minor": 30}, {"owner": "bob", "amount_minor": 20}]
+    scenario = given(importlib.import_module("bills").app)
+    ended = scenario.submitted("bill", {"shares": shares, "host": "ann"}).expect("COMMITTED")
+    assert ended.value() == ["ann", "ann"]
+    assert ended.stored("wallets") == {"ann": 950}
+    assert sorted(ended.stored("receipts")["ann"]) == [20, 30]
 
 
 def test_the_tracer_provider_writes_spans_to_a_file(examples: Path) -> None:

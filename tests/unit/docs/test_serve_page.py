@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from raytx.actors.shop import app as shop
+from raytx.actors.shop.flow import app as shop
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.serve.openapi import openapi_document
 
@@ -17,13 +17,13 @@ def test_every_address_stands_on_the_page() -> None:
         (method, re.sub(r"\{\w+\}", "{}", path.partition("?")[0]))
         for method, path in re.findall(r"`(GET|POST) (/v1/[^`]+)`", PAGE)
     }
-    sagas = {saga.name for saga in shop.sagas}
-    paths = openapi_document(newest(shop.sagas))["paths"]
+    paths = openapi_document(newest(shop.sagas), shop)["paths"]
+    # The document has a path for each saga, event, service and query
+    variable = re.compile(
+        r"(?:(?<=/sagas/)|(?<=/events/)|(?<=/services/)|(?<=/queries/))\w+|\{\w+\}"
+    )
     assert named == {
-        (
-            method.upper(),
-            "/".join("{}" if part in sagas or "{" in part else part for part in path.split("/")),
-        )
+        (method.upper(), variable.sub("{}", path))
         for path, methods in paths.items()
         for method in methods
     }
