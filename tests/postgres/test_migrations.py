@@ -77,6 +77,7 @@ def test_a_reader_follows_an_upgrade(stores) -> None:
         assert reader.sleeper_counts() == {("order", 1): 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["create_stores", "open_service"])
 def test_an_upgrade_that_is_killed_at_any_statement_can_be_run_again(
     stores, how, monkeypatch

@@ -139,6 +139,7 @@ def checkpoint_automatically(monkeypatch: pytest.MonkeyPatch, real_pages: int) -
     monkeypatch.setattr(SimulatedFiles, "connect", connect_with_hook)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads", [True, False], ids=["beside a reader", "alone"])
 @pytest.mark.parametrize("name", list(STORIES))
 def test_a_failed_checkpoint_and_a_power_loss_lose_nothing(
@@ -148,6 +149,7 @@ def test_a_failed_checkpoint_and_a_power_loss_lose_nothing(
     assert fail_every_checkpoint(name, tmp_path, reads=reads) > 4 * SEEDS
 
 
+@pytest.mark.slow
 def test_automatic_checkpoints_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     checkpoint_automatically(monkeypatch, SQLITE_DEFAULT_PAGES)
     with pytest.raises(LostError):

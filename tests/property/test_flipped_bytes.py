@@ -11,6 +11,7 @@ from chaos import flip_bytes
 from chaos.flip_bytes import CLASSES, damages, judge, subjects, sweep
 
 
+@pytest.mark.slow
 def test_no_damage_is_silent(occurred) -> None:
     counted, silent = sweep(997, 1)
     assert silent == []
@@ -24,6 +25,7 @@ def test_no_damage_is_silent(occurred) -> None:
     occurred("41", "55", "56")
 
 
+@pytest.mark.slow
 def test_silence_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """If nothing compared the checksums, damage would be silent: the sweep must detect that."""
     monkeypatch.setattr(flip_bytes, "found", lambda _subject, _disk: False)

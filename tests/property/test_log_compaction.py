@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -140,4 +141,4 @@ class Compaction(RuleBasedStateMachine):
 
 
 Compaction.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
-TestCompaction = Compaction.TestCase
+TestCompaction = pytest.mark.slow(Compaction.TestCase)

@@ -115,6 +115,7 @@ def test_only_a_cycle_of_waits_that_lasts_is_a_deadlock() -> None:
     assert waits("b", "a", 9_000) == set()
 
 
+@pytest.mark.slow
 def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.MonkeyPatch) -> None:
     reached, findings = Counter[str](), schedule.findings
 

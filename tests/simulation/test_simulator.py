@@ -69,6 +69,7 @@ def test_random_schedules_over_the_real_stores(app: App, saga: str, first: int) 
     assert explored.schedules > 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "saga"),
     [*SAGAS[:2], *(pytest.param(*one, marks=pytest.mark.slow) for one in SAGAS[2:])],
