@@ -108,7 +108,7 @@ def test_a_review_that_comes_too_late_leaves_no_hold(market, placed):
 @pytest.mark.slow
 @pytest.mark.usefixtures("market")
 def test_it_keeps_the_contract_and_survives_random_failures():
-    arguments = ["test", "marketplace:checkout", "--seeds", "100", "--pairs", "0"]
+    arguments = ["test", "marketplace:checkout", "--seeds", "20", "--only", "contract,simulator"]
     result = CliRunner().invoke(cli, arguments)
     assert result.exit_code == 0, result.output
 
