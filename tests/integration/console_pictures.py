@@ -61,11 +61,11 @@ def main(
 def marketplace(data: Path, out: Path) -> None:
     """Show a flow that has passed 3-D Secure and waits for its review."""
     sys.path.append(str(ROOT / "docs/examples"))
-    items = [
-        {"seller": seller, "sku": sku, "quantity": 1, "price_minor": 60_000}
-        for seller, sku in (("ash", "desk"), ("birch", "lamp"))
+    baskets = [
+        {"seller": seller, "items": [item], "price_minor": 60_000}
+        for seller, item in (("ash", "desk-1"), ("birch", "lamp-1"))
     ]
-    order = {"items": items, "card": "3ds-visa", "country": "GB"}
+    order = {"baskets": baskets, "card": "3ds-visa", "address": {"country": "GB"}}
     with (
         connect(data, app="marketplace:app") as client,
         running_console(data) as url,
