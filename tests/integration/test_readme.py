@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
-from manual import OUTPUTS, write_examples
+from manual import OUTPUTS, TEXT, write_examples
 
 RUN_S_MAX = 150
 # The server's lifespan starts the deployment, which the other examples then share
@@ -81,6 +83,15 @@ def test_the_tutorial_and_the_clients_of_its_app(tmp_path: Path) -> None:
     write_examples(tmp_path)
     booked = "{'booked': True, 'code': ''}"
     assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]
+
+
+@pytest.mark.slow
+def test_one_trip_of_the_tutorial_commits_under_load(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    (command,) = re.findall(r"^\$ raytx (load --data trip-load .*)", TEXT, re.MULTILINE)
+    printed = run(tmp_path, "-m", "raytx.loadgen.cli", *command.split(), "--json")
+    result = json.loads("".join(printed))
+    assert (result["committed"], result["aborted_by_code"]) == (1, {"FULL": 499})
 
 
 def test_the_shop_prints_the_same_twice_and_serves_the_outcome(head: None, tmp_path: Path) -> None:

@@ -37,9 +37,19 @@ INTERNAL = {
     "raytx.RetryPolicy": {"delay_ms", "postponed_ms", "exhausted"},
     "raytx.LedgerRow": set(),
     "raytx.Operator": set(),
-    "raytx.Saga": {"validate_input", "encode_input", "decode_input", "business_key_of"},
+    "raytx.Saga": {
+        "validate_input",
+        "encode_input",
+        "decode_input",
+        "business_key_of",
+        "encode_again",
+        "sample",
+    },
     "raytx.Step": {"build"},
-    "raytx.App": {"opening_inputs"},
+    "raytx.App": {"opening_inputs", "saga", "serializable"},
+    "raytx.Tx": set(),
+    "raytx.Event": {"encode", "read"},
+    "raytx.testing.Ended": set(),
     "raytx.testing.ServiceBench": set(),
 }
 
