@@ -367,13 +367,20 @@ def _used(call: str) -> str:
     return f"the flow used {call}: {instead}"
 
 
+def await_advice(message: str) -> str:
+    """What to add to the error of a flow that has used a coroutine instead of its result."""
+    if "coroutine" in message.partition(" (")[0] and "tx.gather" not in message:
+        return ": write await before tx.step, tx.gather, tx.wait or your own call"
+    return ""
+
+
 def _fault(last: Next, path: Path) -> str:
     if not isinstance(last, Fail) or not last.is_fault:
         return ""
     if last.code == ErrorCode.REPLAY:
         return f"{last.message}; {_SAME_PROCESS}"
-    if "coroutine" in last.message.partition(" (")[0] and "tx.gather" not in last.message:
-        return f"{last.message}: write await before tx.step, tx.gather, tx.wait or your own call"
+    if advice := await_advice(last.message):
+        return last.message + advice
     if "FlowError" not in last.message and any(isinstance(one, Signalled) for one in path.records):
         return (
             f"{last.message}\n  If no real event looks like those below, add sample bodies to its "

@@ -20,6 +20,12 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 
 States = Mapping[str, Mapping[str, Any]]
 
+_LIKELY_CAUSE = (
+    "; the likely cause is nondeterminism in the app: a flow, request builder or handler uses the "
+    "clock, random numbers or a global variable. In a flow, use tx.now, and get other such values "
+    "from a step. `raytx test MODULE:APP --only contract` looks for the line"
+)
+
 
 def differences_from_serial_run(
     world: World,
@@ -50,7 +56,9 @@ def differences_from_serial_run(
             )
         )
     for replay in replays:
-        yield from (f"{one.kind} of {one.about}: {one.text}" for one in replay.differences)
+        for one in replay.differences:
+            cause = _LIKELY_CAUSE if one.kind in ("result", "refusal", "state") else ""
+            yield f"{one.kind} of {one.about}: {one.text}{cause}"
     world.replayed = replays[0].counts + Counter(stopped=bool(replays[0].stopped))
 
 

@@ -285,7 +285,7 @@ class Scenario:
 
         Raises:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened; with
-                the trace.
+                the trace. If a flow or a request builder has failed, its error comes first.
         """
         cluster = ScriptedCluster(run_opening(self.app), self.shards, dict(self.refusals))
         faults = _PendingFaults(self, cluster)
@@ -293,10 +293,14 @@ class Scenario:
             self._run(cluster, faults)
         except ViolationError as error:
             cluster.stop()
-            raise AssertionError(f"{error}\n{tell(cluster.trace)}") from None
+            # After its error, a parked flow adds nothing but polls to the trace
+            end = max(cluster.mistakes.values(), default=None) if error.guarantee == "L" else None
+            story = tell(cluster.trace[:end])
+            raise AssertionError(cluster.explained(f"{error}\n{story}")) from None
         ended = Ended(cluster, self)
         if missed := faults.missed():
-            raise AssertionError(f"never happened: {missed}\n{ended!r}\n{ended.story}")
+            failure = f"never happened: {missed}\n{ended!r}\n{ended.story}"
+            raise AssertionError(cluster.explained(failure))
         return ended
 
     def expect(self, status: str, code: str = "", **states: str) -> Ended:
@@ -344,7 +348,7 @@ class Ended:
     Where a key is optional, it defaults to that of the first transaction.
     """
 
-    def __init__(self, cluster: SimulatedCluster, scenario: Scenario) -> None:
+    def __init__(self, cluster: ScriptedCluster, scenario: Scenario) -> None:
         cluster.stop()
         self._cluster, self._scenario = cluster, scenario
         self._outcomes = {one.key: one.outcome for one in cluster.answers if not one.cancel}
@@ -372,11 +376,12 @@ class Ended:
         outcome = self._outcomes[key]
         found = {step: self.state(key, step) for step in states}
         if outcome.status.name != status or (code and outcome.code != code) or found != states:
-            raise AssertionError(
+            failure = (
                 f"{key}: {outcome.status.name} {outcome.code} {found}, "
                 f"expected {status} {code} {states}\n"
                 f"message: {outcome.message!r}, steps: {self.steps(key)}\n{self.story}"
             )
+            raise AssertionError(self._cluster.explained(failure))
 
     def outcome(self, key: str = "") -> str:
         """Return the status of a transaction's outcome: "COMMITTED", "ABORTED" or "REJECTED"."""

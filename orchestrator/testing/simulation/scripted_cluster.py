@@ -13,8 +13,19 @@ from pydantic import BaseModel
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.records import AppendResult, AppendStatus, Begun, Record, Staged, Woken
+from raytx.orchestrator.core.records import (
+    AppendResult,
+    AppendStatus,
+    Begun,
+    Decided,
+    Parked,
+    Record,
+    Staged,
+    Woken,
+)
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.testing.contract.flows import await_advice
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.process import SimulatedProcess
@@ -27,6 +38,7 @@ from raytx.orchestrator.testing.simulation.workload import Signal
 EVERY_ROLE = "*"
 # Shorter delays pass in simulated time, with all their timers and polls
 _SKIP_MS_MIN = 120_000
+_MISTAKES = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.BUILDER_FAILED)
 
 Milestone = Begun | Staged | Woken
 
@@ -40,6 +52,8 @@ class ScriptedCluster(SimulatedCluster):
     Attributes:
         refused: by step name, the number of the last crash point before its first refusal.
         on_milestone: observers, which get the transaction's key and the record.
+        mistakes: errors of flows and request builders, each with the length of the trace when the
+            log first stored it.
     """
 
     def __init__(self, initial: InitialState, shards: int, refusals: Mapping[str, str]) -> None:
@@ -47,10 +61,12 @@ class ScriptedCluster(SimulatedCluster):
         self.refusals = refusals
         self.refused: dict[str, int] = {}
         self.on_milestone: list[Callable[[str, Milestone], None]] = []
+        self.mistakes: dict[str, int] = {}
         self._reported: set[tuple[str, type, int]] = set()
         # Actions by their wall-clock time, in order
         self._alarms: list[tuple[int, Callable[[], None]]] = []
         self.on_stored.append(self._report_milestones)
+        self.on_stored.append(self._note_mistakes)
 
     def boot(self) -> None:
         self.start_all()
@@ -78,6 +94,20 @@ class ScriptedCluster(SimulatedCluster):
                     self.crash(process, "crashed")
 
         self.after(0, None, crash)
+
+    def explained(self, failure: str) -> str:
+        """Put the app's own errors before a failure, which is usually just their consequence."""
+        return "\n".join([*self.mistakes, failure])
+
+    def _note_mistakes(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, _ in records:
+            if isinstance(record, Decided | Parked) and record.code in _MISTAKES:
+                text = f"{record.code}: {record.message}"
+                if record.code == ErrorCode.FLOW_FAILED:
+                    text += await_advice(record.message)
+                if isinstance(record, Parked) and not record.step:
+                    text += "\nthe flow has already waited, so it is parked instead of aborted"
+                self.mistakes.setdefault(text, len(self.trace))
 
     def _advance_wall_clock(self) -> None:
         """Skip to the next wake or alarm, so that they all happen in their order."""
