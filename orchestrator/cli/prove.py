@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+import warnings
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -20,7 +21,6 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_p
 
 if TYPE_CHECKING:
     from raytx.orchestrator.testing.run_all import Plan, Results
-    from raytx.orchestrator.testing.simulation.simulator import Explored
 
 PARTS = ("contract", "sweep", "simulator")
 # How often the progress is printed where stderr is no terminal, in seconds.
@@ -125,26 +125,31 @@ def prove(
 
 
 def _run(plan: Plan) -> Results:
-    from raytx.orchestrator.testing.run_all import progress_line, run_all  # noqa: PLC0415
+    from raytx.orchestrator.testing.run_all import run_all  # noqa: PLC0415
 
     err = Console(emoji=False, stderr=True)
     seeds = f"seeds {plan.first_seed} to {plan.first_seed + plan.seeds - 1}"
     budget = f"{plan.minutes:g} minutes" if plan.minutes else seeds
-    err.print(
-        f"{plan.target}: {', '.join(plan.parts)}; {budget}; "
-        "each seed also chooses the kinds of failures"
-    )
+    heading = f"{plan.target}: {', '.join(plan.parts)}"
+    if "simulator" in plan.parts:
+        heading += f"; {budget}; each seed also chooses the kinds of failures"
+    err.print(heading, soft_wrap=True)
     began_s, printed_s = time.monotonic(), dict[str, float]()
     with err.status("") as status:
 
-        def progress(saga: str, explored: Explored) -> None:
-            line, now_s = progress_line(saga, explored), time.monotonic()
+        def progress(saga: str, line: str) -> None:
+            now_s = time.monotonic()
             status.update(line)
             if not err.is_terminal and now_s - printed_s.get(saga, began_s) >= PROGRESS_S:
                 printed_s[saga] = now_s
                 err.print(line, soft_wrap=True)
 
-        return run_all(plan, progress)
+        try:
+            return run_all(plan, progress)
+        except KeyboardInterrupt:
+            # The simulated processes are abandoned in mid-step, and Python would warn on exit
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+            raise
 
 
 def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:

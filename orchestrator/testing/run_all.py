@@ -48,7 +48,8 @@ from raytx.orchestrator.user_code import (
 
 CHUNK = 1_000
 POSTGRES_CHUNK = 50
-Progress = Callable[[str, Explored], None]
+# Gets a saga's name and a line that says how far its test is
+Progress = Callable[[str, str], None]
 
 # By their letters in docs/contributing/verification.md
 GUARANTEES = {
@@ -170,7 +171,7 @@ def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
     return load_app(path), path, [found.name]
 
 
-def run_all(plan: Plan, progress: Progress = lambda _saga, _explored: None) -> Results:
+def run_all(plan: Plan, progress: Progress = lambda _saga, _line: None) -> Results:
     """Run a plan, up to the first violation that the sweep or the simulator finds.
 
     Raises:
@@ -221,7 +222,12 @@ def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
         began_s = time.monotonic()
         for name in names:
             with _simulator(replace(plan, on_disk=False), path, name) as one:
-                results.sweeps[name] = sweep(one.workload, one.books, pairs_max=plan.pairs)
+                results.sweeps[name] = sweep(
+                    one.workload,
+                    one.books,
+                    pairs_max=plan.pairs,
+                    progress=partial(_report_sweep, progress, name),
+                )
         results.elapsed_s["sweep"] = time.monotonic() - began_s
     if "simulator" in plan.parts and results.ok:
         began_s = time.monotonic()
@@ -229,13 +235,17 @@ def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
         for name, found, tracebacks in _explore_in_chunks(plan, path, names, until_s):
             results.tracebacks.update(tracebacks)
             results.explored.setdefault(name, Explored()).add(found)
-            progress(name, results.explored[name])
+            progress(name, progress_line(name, results.explored[name]))
             if found.violation is not None:
                 with _simulator(plan, path, name) as simulator:
                     results.shrunk = (name, simulator.shrink(found.violation))
                 break
         results.elapsed_s["simulator"] = time.monotonic() - began_s
     return results
+
+
+def _report_sweep(progress: Progress, saga: str, runs: int, case: int, cases: int) -> None:
+    progress(saga, f"{saga}: crash sweep, case {case} of {cases}, {runs:,} runs")
 
 
 def _check_database_options(plan: Plan, app: App) -> None:

@@ -11,7 +11,7 @@ has seen: the example, a refused step, or an event's body or timing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import isqrt
@@ -255,7 +255,8 @@ class Sweep:
             self._run(cluster, trial)
             follower.check_decision()
         except ViolationError as error:
-            violation = (error.guarantee, error.text)
+            text = cluster.explained(error.text) if error.guarantee == "L" else error.text
+            violation = (error.guarantee, text)
         cluster.stores.close()
         outcomes = [answer.outcome for answer in cluster.answers if answer.key == KEY]
         outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
@@ -383,6 +384,7 @@ def sweep(
     *,
     pairs_max: int | None = None,
     refusing: Iterable[str] | None = None,
+    progress: Callable[[int, int, int], None] = lambda _runs, _case, _cases: None,
 ) -> SweepReport:
     """Sweep a saga or flow: all single crashes, pairs of crashes and message faults.
 
@@ -396,6 +398,8 @@ def sweep(
         books: the state to begin with: `Simulator(workload).books`.
         pairs_max: about so many pairs for each outcome, evenly spread; None = all of them.
         refusing: services that refuse, one after the other; None = every one that prepares.
+        progress: called after each run with faults, with the number of runs so far, the number
+            of the current case (from 1), and the number of cases.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION: an event needs sample bodies.
@@ -409,7 +413,7 @@ def sweep(
         return report
     if pairs_max is not None and isinstance(workload.saga, Flow):
         pairs_max = pairs_max * len(report.outcomes) // len(sweeps)
-    for one in sweeps:
+    for number, one in enumerate(sweeps, 1):
         for kind, trials in (
             ("crashes at stages and wakes", one.restarts()),
             ("single crashes", one.singles()),
@@ -419,6 +423,7 @@ def sweep(
             for trial in trials:
                 if not _count(report, kind, one.run(trial)):
                     return report
+                progress(sum(report.trials.values()), number, len(sweeps))
     return report
 
 

@@ -1,0 +1,95 @@
+"""What scenarios and `raytx test` tell their users: the cause of a failure, and the progress."""
+
+from __future__ import annotations
+
+import gc
+import warnings
+from datetime import timedelta
+
+import pytest
+
+from raytx import Tx
+from raytx.orchestrator.cli import prove
+from raytx.orchestrator.testing import run_all
+from raytx.orchestrator.testing.simulation import crash_sweep
+from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
+from raytx.testing import Simulator, Workload, given, sweep
+from unit.testing import parcels
+from unit.testing.parcels import Parcel, Register, app_of, approval
+
+PARCEL, DAY = Parcel(to="Cork"), timedelta(days=1)
+LOCKING = f"{parcels.__name__}:locking"
+
+
+async def forgets_an_await_after_a_wait(tx: Tx, parcel: Parcel) -> None:
+    await tx.wait(approval, timeout=DAY)
+    tx.step("register.open", parcel)
+
+
+async def uses_an_unawaited_event(tx: Tx, _: Parcel) -> bool:
+    verdict = tx.wait(approval, timeout=DAY)
+    return verdict.approved
+
+
+async def waits_with_a_lock(tx: Tx, parcel: Parcel) -> None:
+    await tx.step("register.open", parcel)
+    await tx.wait(approval, timeout=DAY)
+
+
+@pytest.mark.parametrize(
+    ("run", "is_signalled", "advice"),
+    [
+        (forgets_an_await_after_a_wait, True, "write await"),
+        (uses_an_unawaited_event, True, "write await"),
+        (waits_with_a_lock, True, "wait first"),
+        (waits_with_a_lock, False, "wait first"),
+    ],
+)
+def test_a_failed_scenario_leads_with_the_error_of_its_flow(run, is_signalled, advice) -> None:
+    scenario = given(app_of(run, Register(), events=[approval])).submitted("send", PARCEL)
+    with pytest.raises(AssertionError) as raised:
+        (scenario.signalled(approval, {}) if is_signalled else scenario).expect("COMMITTED")
+    first, *others = str(raised.value).splitlines()
+    assert first.startswith("E_FLOW_FAILED: ")
+    assert advice in first
+    assert f"test_failure_messages.py, line {run.__code__.co_firstlineno + 2}" in first
+    assert len(others) < 100
+
+
+def test_the_sweep_leads_with_the_error_of_a_parked_flow(monkeypatch) -> None:
+    monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
+    workload = Workload(
+        app_of(forgets_an_await_after_a_wait, Register(), events=[approval]), "send"
+    )
+    _, text = sweep(workload, Simulator(workload).books).violation.violation
+    assert text.startswith("E_FLOW_FAILED: this call was never awaited")
+
+
+def test_a_difference_from_the_serial_run_names_its_likely_cause() -> None:
+    scenario = given(app_of(parcels.counts_in_a_global, Register())).submitted("send", PARCEL)
+    with pytest.raises(AssertionError, match=r"serial run gives .* likely cause is nondeterminism"):
+        scenario.expect("COMMITTED")
+
+
+def test_the_sweep_reports_its_progress(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(prove, "PROGRESS_S", 0)
+    monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
+    monkeypatch.setattr(crash_sweep, "MESSAGE_FAULTS", ())
+    results = prove._run(run_all.Plan(LOCKING, parts=("sweep",), pairs=0))
+    runs = sum(results.sweeps["send"].trials.values())
+    heading, *lines = capsys.readouterr().err.splitlines()
+    assert heading == f"{LOCKING}: sweep"
+    assert lines == [f"send: crash sweep, case 1 of 1, {n} runs" for n in range(2, runs + 1)]
+    assert lines
+
+
+def test_an_interrupted_test_does_not_warn_about_coroutines(monkeypatch) -> None:
+    def interrupt(_, coroutine, **__) -> None:
+        raise KeyboardInterrupt(coroutine)
+
+    monkeypatch.setattr(SimulatedLoop, "create_task", interrupt)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        with pytest.raises(KeyboardInterrupt):
+            prove._run(run_all.Plan(LOCKING, parts=("sweep",)))
+        gc.collect()
+    assert [str(one.message) for one in caught if one.category is RuntimeWarning] == []
