@@ -69,6 +69,8 @@ def list_transactions(
 ) -> None:
     """List transactions, newest first. The deployment need not be running.
 
+    The key column has the business key or, if there is none, the idempotency key.
+
     A flow that waits for an event or a timer is shown as sleeping. Its --state is preparing.
 
     Example: raytx list --state aborted --service payment --since 15m
@@ -97,7 +99,7 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
         ),
         "state": _state,
         "saga": lambda one: one.saga + (f" v{one.version}" if is_wide or one.version > 1 else ""),
-        "business key": lambda one: redact(one.business_key) or "-",
+        "key": lambda one: redact(one.business_key or one.key) or "-",
         "began": lambda one: iso(one.began_ms),
         "age": lambda one: format_duration(max(now_ms - one.began_ms, 0)),
         "code": lambda one: ", ".join(dict.fromkeys(code for code, _ in _reasons(one))),

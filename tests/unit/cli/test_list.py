@@ -59,7 +59,7 @@ def at(number: int, **changes: object) -> TransactionSummary:
     [
         (ABORTED, ("order-1", "aborted", "place_order", "OUT_OF_STOCK")),
         (PARKED, ("[redacted]", "committing parked", "place_order", "UNDELIVERABLE")),
-        (at(2, business_key="", state="preparing", code=""), ("-", "preparing", "place_order")),
+        (at(2, business_key="", state="preparing", code=""), ("key", "preparing", "place_order")),
         (at(3, version=2, code="E_TIMEOUT"), ("order-1", "place_order v2", "E_TIMEOUT")),
         (
             at(4, business_key="kunde-0000815-2023", saga="return_items"),
