@@ -57,6 +57,7 @@ STATE_STYLES = {
     "unreachable": "bold red",
     "rejected": "red",
     "unknown": "yellow",
+    "sleeping": "cyan",
 }
 
 
@@ -222,10 +223,15 @@ class ReasonLines:
         return _GAP.join(padded).rstrip()
 
 
+def state_name(status: str) -> str:
+    """Name an outcome's status as `raytx list` and `raytx show` do."""
+    return "sleeping" if status.lower() == "waiting" else status.lower()
+
+
 def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
-    states = [one["status"].lower() for one in outcomes]
+    states = [state_name(one["status"]) for one in outcomes]
     return ReasonLines(
-        ("status", "transaction", "key", "code  service  message"),
+        ("status", "transaction", "key", "details"),
         [
             (state, one["transaction"] or "-", one["key"] or "-")
             for state, one in zip(states, outcomes, strict=True)

@@ -56,6 +56,7 @@ _STATE_STYLES = {
     "COMMITTED": "green",
     "ABORTED": "red",
     "PREPARING": "yellow",
+    "SLEEPING": "cyan",
     "COMMITTING": "yellow",
     "ABORTING": "yellow",
 }
@@ -127,11 +128,11 @@ def render(view: Timeline) -> RenderableType:
 
 
 def _heading(view: Timeline, now_ms: int) -> Text:
-    style = _STATE_STYLES.get(view.state, "")
+    state = "SLEEPING" if view.wait else view.state
     heading = Text.assemble(
         (view.transaction, "bold"),
         "  ",
-        (view.state, style),
+        (state, _STATE_STYLES.get(state, "")),
         f"  {view.saga} version {view.version}",
         f"\nkey {view.key}",
         f"  business key {view.business_key}" if view.business_key else "",

@@ -114,8 +114,8 @@ def submit(
     An object is either {saga, input, key?, deadline_ms?} or the input alone. The whole file is
     checked first: if anything in it is wrong, nothing is submitted.
 
-    A flow that waits for an event or a distant timer is reported as waiting (exit 3), and goes on
-    without this command.
+    A flow that waits for an event or a distant timer is reported as sleeping (exit 3), and goes
+    on without this command.
 
     Example: raytx submit orders.json --saga place_order
     """
@@ -596,7 +596,9 @@ class Outcomes:
 
     def _summary(self, total: int) -> str:
         counts = ", ".join(
-            f"{count:,} {name}{self._reasons(name)}" for name, count in self.counts.items() if count
+            f"{count:,} {output.state_name(name)}{self._reasons(name)}"
+            for name, count in self.counts.items()
+            if count
         )
         return f"{total:,} transaction{'' if total == 1 else 's'}{': ' if counts else ''}{counts}"
 

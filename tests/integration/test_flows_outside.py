@@ -42,7 +42,7 @@ def test_a_flow_on_the_command_line(client: Client) -> None:
     result = raytx(client, "submit", "-", stdin=order)
     assert result.exit_code == 3, result.output
     assert "waits for the event approval until 2" in result.stdout
-    assert "1 transaction: 1 waiting\n" in result.stdout
+    assert "1 transaction: 1 sleeping\n" in result.stdout
     result = raytx(client, "submit", "-", "--json", "--timeout", "0.5", stdin=order)
     (found,) = json.loads(result.stdout)["outcomes"]
     assert (found["status"], found["waiting"]["event"]) == ("WAITING", "approval")

@@ -100,3 +100,17 @@ def test_outcomes_of_a_submit_are_readable(width: int) -> None:
     assert text[1].startswith(f"aborted    {txn}  {key}")
     assert text[-1] == f"committed  {txn}  {key}"
     assert told["message"].strip() in " ".join(" ".join(text).split())
+
+
+def test_a_submit_calls_a_waiting_flow_sleeping_and_has_no_value_under_code() -> None:
+    sheet, common = io.StringIO(), {"transaction": "0a", "key": "k", "code": "", "service": ""}
+    outcomes = [
+        {**common, "status": "WAITING", "message": "waits"},
+        {**common, "status": "COMMITTED", "message": "value 605"},
+    ]
+    Console(file=sheet, width=80).print(outcome_lines(outcomes))
+    assert [line.split() for line in sheet.getvalue().splitlines()] == [
+        ["status", "transaction", "key", "details"],
+        ["sleeping", "0a", "k", "waits"],
+        ["committed", "0a", "k", "value", "605"],
+    ]

@@ -93,6 +93,8 @@ def test_show_of_a_sleeper(data: Path) -> None:
         r"waiting for approval since 2025-11-22T18:40:00.009Z .* until 2025-11-25T", text
     )
     assert f"`raytx signal {SLEEPING} approval" in text
+    assert text.startswith(f"{SLEEPING}  SLEEPING  ")
+    assert json.loads(printed(data, "show", SLEEPING, "--json"))["state"] == "PREPARING"
     assert "deadline" not in text
     assert "--item" in printed(data, "show", WITH_ITEM)
     assert "raytx signal" not in printed(data, "show", TIMER) + printed(data, "show", CANCELLED)
