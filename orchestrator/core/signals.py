@@ -18,6 +18,8 @@ from raytx.orchestrator.core.records import (
     AppendResult,
     AppendStatus,
     Begun,
+    Decided,
+    Decision,
     Signalled,
     StoredTransaction,
 )
@@ -131,5 +133,12 @@ def _refusal(record: Signalled, result: AppendResult) -> tuple[ErrorCode, str]:
         return ErrorCode.TOO_LARGE, f"{event} was not stored: {why}"
     if result.status is AppendStatus.UNKNOWN:
         return ErrorCode.UNKNOWN, f"no transaction {record.transaction} in the log"
-    why = "the transaction is already decided" if result.decided else "its wait has timed out"
+    why = _outcome_text(result.decided) if result.decided else "its wait has timed out"
     return ErrorCode.TOO_LATE, f"{event} came too late: {why}"
+
+
+def _outcome_text(decided: Decided) -> str:
+    if decided.decision is Decision.COMMIT:
+        return "the transaction has already committed"
+    reason = ": ".join(filter(None, (decided.code, decided.message)))
+    return f"the transaction has already aborted with {reason}"

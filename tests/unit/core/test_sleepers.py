@@ -87,7 +87,10 @@ def test_a_wait_times_out_and_leaves_no_hold() -> None:
         ("ABORTED", "E_WAIT_TIMEOUT"),
         ["hold"],
     )
-    assert bench.said(bench.signal()) == ("REJECTED", "E_TOO_LATE")
+    late = bench.signal()
+    assert bench.said(late) == ("REJECTED", "E_TOO_LATE")
+    reason = bench.answers[bench.lookup()].message
+    assert bench.answers[late].message.endswith(f"already aborted with E_WAIT_TIMEOUT: {reason}")
 
 
 def test_a_short_timer_needs_no_poll() -> None:
