@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -21,6 +22,8 @@ T = TypeVar("T")
 _lock = threading.RLock()
 # At most one
 _loops: list[asyncio.AbstractEventLoop] = []
+# The loops of parent processes. Closing one here would unregister its sockets there too
+_inherited: list[asyncio.AbstractEventLoop] = []
 
 
 def call_with_app_loop(work: Callable[[], T]) -> T:
@@ -97,6 +100,18 @@ def _as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
         yield
     finally:
         asyncio._set_running_loop(before)  # noqa: SLF001
+
+
+def _replace_after_fork() -> None:
+    """A loop that several processes share loses its wake-ups to whichever reads them first."""
+    if _loops:
+        _inherited.append(_loops.pop())
+        if _current_loop() is _inherited[-1]:
+            _loops.append(asyncio.new_event_loop())
+            asyncio.set_event_loop(_loops[0])
+
+
+os.register_at_fork(after_in_child=_replace_after_fork)
 
 
 @atexit.register
