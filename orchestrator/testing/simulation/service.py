@@ -188,6 +188,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         """Return whether the durable decision allows a commit, rollback or perform."""
         commits = decided is not None and decided.decision is Decision.COMMIT
         if command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS:
+            ended = self.cluster.ended.get(command.transaction)
+            if ended is not None and not ended.resolved:
+                # Its commits are applied. The answer to a late inquiry may find it purged
+                return True
             # A restart needs no decision, but must spare the execution that commits
             return decided is None or not commits or not 0 < decided.execution <= command.execution
         if decided is None:
