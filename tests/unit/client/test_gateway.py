@@ -92,8 +92,8 @@ def test_an_absence_is_logged_and_a_restart_is_not(
     monkeypatch.setattr(gateway_client, "ABSENT_S", 0.0)
     deployment = SmallDeployment(tmp_path / "data")
     with connect(tmp_path / "data") as client:
-        handle = client.submit("open_books", BOOKS, key="wait")
         deployment.begin_restart()
+        handle = client.submit("open_books", BOOKS, key="wait")
         assert all(attempts.acquire(timeout=20) for _ in range(5))
         deployment.end_restart()
         assert handle.outcome(20).committed
