@@ -46,7 +46,7 @@ ABOUT = {
     Name.SYSTEMS: "a Saga against a Flow, plain Ray actors without durability, and DBOS",
     Name.FLOOR: "raytx against one plain process that makes the same records durable",
     Name.HISTORY: "with --transactions stored already, against an empty data directory",
-    Name.SHARDS: "1, 2 and 4 orchestrators, or the numbers given by --count",
+    Name.SHARDS: "1, 2 and 4 shards, or the numbers given by --count",
     Name.LATENCY: "one order at a time, 16 in flight, and an open loop at half the capacity",
     Name.MEMORY: "resident memory of every actor after N orders and after 10 N",
     Name.RECOVERY: "a shard is killed with all orders open: time until each has its outcome",
@@ -88,8 +88,7 @@ Retention = Annotated[
     int, typer.Option(min=1, help="history: age of the oldest transaction, and the retention.")
 ]
 Counts = Annotated[
-    list[int] | None,
-    typer.Option(min=1, max=64, help="shards: number of orchestrators; repeatable."),
+    list[int] | None, typer.Option(min=1, max=64, help="shards: how many; repeatable.")
 ]
 Rate = Annotated[
     float,

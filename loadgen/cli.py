@@ -120,7 +120,7 @@ def break_deployment(  # noqa: PLR0917 - typer reads the options from the parame
     ] = 1,
     data: KeptData = None,
     faults: Faults = None,
-    shards: Annotated[int, typer.Option(min=1, max=64, help="Number of orchestrators.")] = 2,
+    shards: Annotated[int, typer.Option(min=1, max=64, help="Number of shards.")] = 2,
     concurrency: Annotated[int, typer.Option(min=1, max=100_000, help="Orders in flight.")] = 128,
     lines: Annotated[str, typer.Option(metavar="MIN-MAX", help="Lines per order.")] = "1-3",
     transport: Over = Transport.DIRECT,
@@ -177,7 +177,7 @@ def demo(
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
     serializable: Serializable = False,  # noqa: FBT002
 ) -> None:
-    """Place a shop's orders, kill an orchestrator midway, recover and audit; exit 0 if all is ok.
+    """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all is ok.
 
     Example: raytx demo --seed 7
     """

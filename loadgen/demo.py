@@ -1,4 +1,4 @@
-"""`raytx demo`: place a shop's orders, kill one orchestrator meanwhile, then audit."""
+"""`raytx demo`: place a shop's orders, kill one shard meanwhile, then audit."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ from raytx.orchestrator.storage.engines import place_at
 ORDERS = 2_000
 CONCURRENCY = 64
 SHARDS = 2
-# Index of the orchestrator that is killed
+# Index of the shard that is killed
 KILLED_SHARD = 0
 KILL_AT_PERCENT = 40
 DECLINED = 0.03
@@ -37,7 +37,7 @@ REASONS = {"OUT_OF_STOCK": "out of stock", "SIMULATED_DECLINE": "payment decline
 
 
 class Recovery:
-    """Kills one orchestrator and measures the time until it answers an order placed afterwards."""
+    """Kills one shard and measures the time until it answers an order placed afterwards."""
 
     def __init__(self, client: Client, console: Console) -> None:
         self._client, self._console = client, console
@@ -125,18 +125,18 @@ def _panel_of_plan(prepared: Prepared) -> Panel:
         f"{ORDERS:,} orders shaped like a real shop's: {placed['lines']:,} lines, "
         f"{placed['units']:,} units, "
         f"{_pounds(placed['amount_minor'])}\n"
-        f"{SHARDS} orchestrators, {CONCURRENCY} orders in flight\n"
+        f"{SHARDS} shards, {CONCURRENCY} orders in flight\n"
         f"{DECLINED:.0%} of payments are declined, and stock "
         f"covers {STOCK_SHARE:.0%} of the demand\n"
-        f"after {KILL_AT_PERCENT}% of the orders, one orchestrator is killed"
+        f"after {KILL_AT_PERCENT}% of the orders, one shard is killed"
     )
     return Panel(text, title="demo", title_align="left")
 
 
 def _panel_of_actors(client: Client, took_s: float) -> Panel:
-    table = Table("actor", "role", "pid", "state", box=None)
+    table = Table("actor", "pid", "state", box=None)
     for status in client.deployment.statuses(STATUS_TIMEOUT_S):
-        table.add_row(status["name"], status["role"], str(status["pid"]), status["state"])
+        table.add_row(status["name"], str(status["pid"]), status["state"])
     return Panel(table, title=f"deployed in {took_s:.1f} s", title_align="left")
 
 
@@ -180,7 +180,7 @@ def _overview(summary: Summary, recovery: Recovery) -> Table:
 
 def _recovered(recovery: Recovery) -> str:
     if recovery.took_ms is None:
-        return "[yellow]no order reached the orchestrator after the kill[/yellow]"
+        return "[yellow]no order reached the shard after the kill[/yellow]"
     return (
         f"shard-{KILLED_SHARD} answered a new order [bold]{recovery.took_ms:,.0f} ms[/bold] after "
         "the kill\nits orders in flight were recovered from the log and the ledgers"

@@ -39,7 +39,7 @@ from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
 if TYPE_CHECKING:
     from raytx.orchestrator.deploy.drain import DrainReport
 
-Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of orchestrators.")]
+Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of shards.")]
 Address = Annotated[
     str | None,
     typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),

@@ -144,7 +144,7 @@ def test_a_broken_trace_places_nothing(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_demo_kills_an_orchestrator_and_passes_its_audit(tmp_path):
+def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
     ended = subprocess.run(
         [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],
         capture_output=True,
