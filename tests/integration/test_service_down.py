@@ -62,10 +62,9 @@ def test_a_service_that_is_stopped_and_goes_on(shop_of: Callable[..., Shop]) -> 
         )
         directory = DataDirectory(shop.deployment.data_dir)
         observed = observe(directory, directory.record(), shop.deployment.statuses(0.5))
-        assert [one.what[:20] for one in advise(observed) if one.severity is Severity.BAD] == [
-            "service-payment does",
-            "payment has been down for ",
-        ]
+        assert [
+            one.what.split()[:4] for one in advise(observed) if one.severity is Severity.BAD
+        ] == [["service-payment", "does", "not", "answer"], ["payment", "has", "been", "down"]]
         # It repeats an accepted request
         waiting.append(shop.client.submit("place_order", first, key="mine"))
         with pytest.raises(RefusedForNowError) as refused:
