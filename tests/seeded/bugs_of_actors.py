@@ -61,7 +61,7 @@ ACTORS: Final = (
     ),
     Bug(
         "a refused copy gives a definite error",
-        "the caller is told that nothing happened, and the other copy commits",
+        "the caller gets a definite error, although the other copy commits",
         "27",
         (Edit(f"{_CONNECTION}._refuse", "is_temporary and number in self._in_doubt", "False"),),
     ),

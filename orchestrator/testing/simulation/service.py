@@ -69,7 +69,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.asked: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
         self._serving_ms = 0
-        # Flows that it was told not to ask about any more
+        # Flows that a shard has reported as asleep; the service must stop asking about them
         self._asleep: set[str] = set()
         self._asked_asleep: Counter[Hashable] = Counter()
         # Prepared steps that it has not asked about, and when their last message was answered
