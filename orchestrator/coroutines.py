@@ -1,12 +1,13 @@
 """Runs an app's coroutine by hand, with no event loop that it could reach."""
 
 import asyncio
-import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context
 from types import CodeType
-from typing import Any, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, TypeVar
+
+import msgspec
 
 from raytx.orchestrator.import_path import source_file_of
 
@@ -18,19 +19,24 @@ ASYNCIO_IN_A_FLOW = (
 )
 
 
-class CallSite(NamedTuple):
+class CallSite(msgspec.Struct, frozen=True, gc=False):
     code: CodeType
-    line: int
-
-    @classmethod
-    def of_caller(cls) -> Self:
-        """The line that called the function which calls this one."""
-        frame: Any = inspect.currentframe()
-        frame = frame.f_back.f_back
-        return cls(frame.f_code, frame.f_lineno)
+    # Of the instruction; its line is looked up only for an error
+    offset: int
 
     def __str__(self) -> str:
-        return f"{source_file_of(self.code.co_filename)}, line {self.line}, in {self.code.co_name}"
+        line = next(line for _, end, line in self.code.co_lines() if self.offset < end)
+        return f"{source_file_of(self.code.co_filename)}, line {line}, in {self.code.co_name}"
+
+
+def caller_site() -> CallSite:
+    """Where the function that calls this one was called."""
+    frame = sys._getframe(2)  # noqa: SLF001 - `inspect` would create an object for each frame
+    return CallSite(frame.f_code, frame.f_lasti)
+
+
+def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
+    return [one for one in coroutines if one.cr_frame is not None]
 
 
 class NoEventLoop:
@@ -39,6 +45,8 @@ class NoEventLoop:
     With the real loop, `asyncio.gather` in a flow would start tasks in the shard's process, and
     their errors would end it.
     """
+
+    __slots__ = ("_refuse",)
 
     def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
         self._refuse = refuse

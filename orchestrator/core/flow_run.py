@@ -8,7 +8,9 @@ stage: they have no effect before the decision, and run again in every execution
 from __future__ import annotations
 
 from collections.abc import Coroutine, Sequence
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import fingerprint_of
@@ -33,7 +35,7 @@ from raytx.orchestrator.core.tx import (
     Tx,
     WaitFor,
 )
-from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, NoEventLoop
+from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, NoEventLoop, unfinished
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_STAGES_MAX, clipped
 from raytx.orchestrator.user_code import (
@@ -45,7 +47,7 @@ from raytx.orchestrator.user_code import (
 )
 
 
-class Send(NamedTuple):
+class Send(msgspec.Struct, frozen=True):
     """Send these prepares, all locking or all compensating, once the record is durable."""
 
     steps: list[FlowStep]
@@ -53,20 +55,20 @@ class Send(NamedTuple):
     record: Staged | None
 
 
-class Sleep(NamedTuple):
+class Sleep(msgspec.Struct, frozen=True):
     """Append the record of a wait, and forget the flow."""
 
     record: Staged
 
 
-class Commit(NamedTuple):
+class Commit(msgspec.Struct, frozen=True):
     """The function has returned."""
 
     commits: list[str]
     end: FlowEnd
 
 
-class Fail(NamedTuple):
+class Fail(msgspec.Struct, frozen=True):
     """The function has aborted or, with `is_fault`, has a bug."""
 
     code: str
@@ -154,9 +156,7 @@ class FlowRun:
         if function is None:
             return
         # Python would warn about those that were never awaited
-        for coroutine in (function, *(one.coroutine for one in self._asked.awaitables)):
-            if getattr(coroutine, "cr_frame", None) is None:
-                continue
+        for coroutine in unfinished([function, *self._asked.awaitables]):
             try:
                 self._loop.run(self._context, coroutine.close)
             except BaseException:  # noqa: BLE001, S112 - the flow's fate is already known
@@ -196,12 +196,15 @@ class FlowRun:
     def _follow(self, ask: Ask, wall_ms: int) -> Next | None:
         if ask.wait is not None:
             return self._wait(ask.wait, wall_ms)
-        if clash := next((one for one in ask.steps if one.name in self._flow.by_name), None):
-            return _fault(
-                f"{clash.name!r} is also the name of a step after the abort: pass another name=",
-                clash.site,
-            )
-        locking = [step for step in ask.steps if step.locking]
+        locking = []
+        for step in ask.steps:
+            if step.name in self._flow.by_name:
+                return _fault(
+                    f"{step.name!r} is also the name of a step after the abort: pass another name=",
+                    step.site,
+                )
+            if step.locking:
+                locking.append(step)
         if not locking:
             return self._stage(ask.steps, wall_ms)
         self._held_back = [step for step in ask.steps if not step.locking]
@@ -288,7 +291,8 @@ class FlowRun:
 
     def _take(self, steps: list[FlowStep], answers: Sequence[StepAnswer]) -> Fail | None:
         """Give the steps their answers. The function never sees the failure of a locking step."""
-        self._size += sum(len(answer.result) for answer in answers)
+        for answer in answers:
+            self._size += len(answer.result)
         if self._size > FLOW_BYTES_MAX:
             return Fail(
                 ErrorCode.TOO_LARGE,
@@ -296,12 +300,12 @@ class FlowRun:
                 steps[0].service,
                 steps[0].name,
             )
+        failure = None
         for step, answer in zip(steps, answers, strict=True):
             step.answer = answer
-        for step, answer in zip(steps, answers, strict=True):
             if answer.code and step.locking:
-                return Fail(answer.code, answer.message, step.service, step.name)
-        return None
+                failure = failure or Fail(answer.code, answer.message, step.service, step.name)
+        return failure
 
     def _commit(self, value: Any) -> Commit | Fail:
         asked = self._asked

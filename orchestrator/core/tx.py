@@ -7,10 +7,10 @@ services or from the log, stores them in the objects asked for, and resumes the 
 from __future__ import annotations
 
 import inspect
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from types import CoroutineType
 from typing import Any, Concatenate, Generic, NamedTuple, NoReturn, TypeVar, overload
 
 import msgspec
@@ -19,7 +19,7 @@ from pydantic import BaseModel, ValidationError
 from raytx.orchestrator.core.records import StepAnswer
 from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.core.saga import NAME
-from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite
+from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site, unfinished
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
@@ -179,7 +179,7 @@ class Target(NamedTuple):
     read_result: Callable[[bytes], BaseModel]
 
 
-class FlowStep(msgspec.Struct, eq=False):
+class FlowStep(msgspec.Struct, eq=False, gc=False):
     """A step that a flow has asked for."""
 
     name: str
@@ -219,28 +219,36 @@ class Ask(msgspec.Struct):
         yield self
 
 
-class _Awaitable(NamedTuple):
-    coroutine: Coroutine[Any, Any, Any]
-    site: CallSite
-    step: FlowStep | None
-
-
 class Asked:
     """Everything that one execution of a function has asked for, and the first rule it broke."""
+
+    __slots__ = (
+        "_counts",
+        "awaitables",
+        "events",
+        "fatal",
+        "gathers",
+        "is_running",
+        "now_ms",
+        "performs",
+        "steps",
+        "targets",
+    )
 
     def __init__(self, targets: Mapping[str, Target], events: Mapping[str, Event[Any]]) -> None:
         self.targets, self.events = targets, events
         self.now_ms = 0
         self.steps: list[FlowStep] = []
         self.performs: list[FlowStep] = []
-        self.awaitables: list[_Awaitable] = []
+        # Each coroutine that `Tx` has returned, with its call site or its step
+        self.awaitables: dict[Coroutine[Any, Any, Any], CallSite | FlowStep] = {}
         # For each `gather` whose branch is running, the steps that it has begun
         self.gathers: list[list[FlowStep]] = []
         # A `FlowError`, or the exception of a `gather` with a locking step. It ends the flow
         self.fatal: BaseException | None = None
         # Whether the function is running now, and is not being closed
         self.is_running = False
-        self._counts: Counter[str] = Counter()
+        self._counts: dict[str, int] = {}
 
     def checked(self) -> Asked:
         """Return itself if its function is the caller; otherwise fail only the caller."""
@@ -256,31 +264,80 @@ class Asked:
         self.fatal = self.fatal or error
         raise error
 
-    def new_name(self, name: str | None, operation: str) -> str:
-        if name is not None and not (isinstance(name, str) and NAME.fullmatch(name)):
-            self.refuse(f"name must be 1 to 64 lower-case letters, digits and _; got {name!r}")
+    def target_of(self, handler: Any) -> Target:
+        key = handler
+        if not isinstance(handler, str):
+            service = getattr(getattr(handler, "__self__", None), "name", None)
+            if not isinstance(service, str):
+                self.refuse(
+                    "handler must be a method of a service instance, such as stock.prepare_take, "
+                    f'or "service.operation"; got {getattr(handler, "__qualname__", handler)!r}'
+                )
+            key = f"{service}.{handler.__name__}"
+        target = self.targets.get(key)
+        if target is None:
+            self.refuse(
+                f"{key} is not a prepare_, transact_ or perform_ operation of the flow's "
+                "services=[...]"
+            )
+        return target
+
+    def new_step(
+        self, target: Target, request: Any, name: str | None, retry: RetryPolicy, site: CallSite
+    ) -> FlowStep:
+        try:
+            payload = encode_plain(request)
+        except (TypeError, ValueError, OverflowError) as error:
+            self.refuse(f"the request cannot be sent: {error}")
+        if len(payload) > REQUEST_BYTES_MAX:
+            self.refuse(f"the request has {len(payload)} bytes, at most {REQUEST_BYTES_MAX}")
         if len(self.steps) + len(self.performs) >= FLOW_STEPS_MAX:
             self.refuse(f"a flow has at most {FLOW_STEPS_MAX} steps: put more items into a request")
-        name = operation if name is None else str.__str__(name)
-        self._counts[name] = count = self._counts[name] + 1
-        return name if count == 1 else f"{name}.{count}"
-
-    def begin(self, step: FlowStep) -> None:
+        service, operation, part, _ = target
+        name = operation if name is None else self._name(name)
+        self._counts[name] = count = self._counts.get(name, 0) + 1
+        step = FlowStep(
+            name if count == 1 else f"{name}.{count}",
+            service,
+            operation,
+            payload,
+            part == "transact",
+            site,
+            retry if retry is FINISH_RETRY else self.policy("finish_retry", retry),
+        )
         for begun in self.gathers:
             begun.append(step)
+        return step
 
-    def track(
-        self, coroutine: Coroutine[Any, Any, T], site: CallSite, step: FlowStep | None = None
-    ) -> Coroutine[Any, Any, T]:
-        self.awaitables.append(_Awaitable(coroutine, site, step))
+    def policy(self, name: str, policy: RetryPolicy) -> RetryPolicy:
+        if not isinstance(policy, RetryPolicy):
+            self.refuse(f"{name} must be a RetryPolicy; got {policy!r}")
+        return policy
+
+    def duration_ms(self, timeout: timedelta) -> int:
+        if not isinstance(timeout, timedelta) or timeout > FLOW_WAIT_MS_MAX * _MS:
+            self.refuse(f"timeout must be a timedelta of at most 90 days; got {timeout!r}")
+        # The time left until a date may be negative
+        return max(timeout // _MS, 1)
+
+    def track(self, coroutine: Coroutine[Any, Any, T], origin: CallSite | FlowStep) -> Pending[T]:
+        self.awaitables[coroutine] = origin
         return coroutine
 
     def never_awaited(self) -> CallSite | None:
-        for coroutine, site, step in self.awaitables:
-            is_new = inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
-            if is_new and not (step and step.abandoned):
-                return site
+        for coroutine in unfinished(self.awaitables):
+            origin = self.awaitables[coroutine]
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                if isinstance(origin, CallSite):
+                    return origin
+                if not origin.abandoned:
+                    return origin.site
         return None
+
+    def _name(self, name: str) -> str:
+        if not isinstance(name, str) or not NAME.fullmatch(name):
+            self.refuse(f"name must be 1 to 64 lower-case letters, digits and _; got {name!r}")
+        return str.__str__(name)
 
 
 class Tx:
@@ -295,16 +352,12 @@ class Tx:
 
     def __init__(self, transaction: str, asked: Asked) -> None:
         self.transaction = transaction
-        self._execution = asked
-
-    @property
-    def _asked(self) -> Asked:
-        return self._execution.checked()
+        self._asked = asked
 
     @property
     def now(self) -> datetime:
         """When the transaction began or, after a wait, when it woke up; in UTC."""
-        return _EPOCH + self._execution.now_ms * _MS
+        return _EPOCH + self._asked.now_ms * _MS
 
     @overload
     def step(
@@ -359,14 +412,17 @@ class Tx:
             StepFailed: the step was refused or timed out, and will be rolled back. The failure of a
                 step at a `SerializableService` cannot be caught: it aborts the flow.
         """
-        site, target = CallSite.of_caller(), self._target(handler)
+        asked = self._asked.checked()
+        target = asked.target_of(handler)
         if target.part == "perform":
-            self._asked.refuse(f"{_spelled(target)} cannot be undone: call it with tx.after_commit")
-        step = self._new_step(target, request, name, finish_retry, site)
-        step.prepare_retry = self._policy("prepare_retry", prepare_retry)
-        step.timeout_ms = 0 if timeout is None else self._duration_ms(timeout)
-        self._asked.steps.append(step)
-        return self._asked.track(self._run_step(step, target), site, step)
+            asked.refuse(f"{_spelled(target)} cannot be undone: call it with tx.after_commit")
+        step = asked.new_step(target, request, name, finish_retry, caller_site())
+        if prepare_retry is not PREPARE_RETRY:
+            step.prepare_retry = asked.policy("prepare_retry", prepare_retry)
+        if timeout is not None:
+            step.timeout_ms = asked.duration_ms(timeout)
+        asked.steps.append(step)
+        return asked.track(self._run_step(step, target), step)
 
     @overload
     def gather(self, first: Awaitable[T], second: Awaitable[T2], /) -> Pending[tuple[T, T2]]: ...
@@ -388,14 +444,14 @@ class Tx:
         Returns:
             An awaitable of the branches' results, in the order of the arguments.
         """
-        site = CallSite.of_caller()
+        asked = self._asked.checked()
         for branch in branches:
-            if not inspect.iscoroutine(branch):
-                self._asked.refuse(
+            if not isinstance(branch, CoroutineType):
+                asked.refuse(
                     f"tx.gather takes steps or coroutines, not a {type(branch).__name__}: unpack "
                     "a list or generator with *"
                 )
-        return self._asked.track(self._run_branches(branches), site)
+        return asked.track(self._run_branches(branches), caller_site())
 
     @overload
     def after_commit(
@@ -433,10 +489,11 @@ class Tx:
             name: as for `step`.
             finish_retry: how the step is retried.
         """
-        site, target = CallSite.of_caller(), self._target(handler)
+        asked = self._asked.checked()
+        target = asked.target_of(handler)
         if target.part != "perform":
-            self._asked.refuse(f"{_spelled(target)} is not a perform: call it with await tx.step")
-        self._asked.performs.append(self._new_step(target, request, name, finish_retry, site))
+            asked.refuse(f"{_spelled(target)} is not a perform: call it with await tx.step")
+        asked.performs.append(asked.new_step(target, request, name, finish_retry, caller_site()))
 
     def wait(
         self, event: Event[BodyT], *, timeout: timedelta | None = None, item: str = ""
@@ -456,12 +513,12 @@ class Tx:
         Raises:
             WaitTimeout: the event did not arrive in time.
         """
-        site, asked = CallSite.of_caller(), self._asked
+        asked, site = self._asked.checked(), caller_site()
         if not isinstance(event, Event) or asked.events.get(event.name) != event:
             asked.refuse(f"{getattr(event, 'name', event)!r} is not in the flow's events=[...]")
         if problem := check_item(item):
             asked.refuse(problem)
-        timeout_ms = FLOW_WAIT_MS_MAX if timeout is None else self._duration_ms(timeout)
+        timeout_ms = FLOW_WAIT_MS_MAX if timeout is None else asked.duration_ms(timeout)
         wait = WaitFor(site, event.name, str.__str__(item), timeout_ms)
         return asked.track(self._run_wait(wait, event), site)
 
@@ -471,75 +528,20 @@ class Tx:
         Args:
             when: with a time zone, and at most 90 days after `now`.
         """
-        site = CallSite.of_caller()
+        asked, site = self._asked.checked(), caller_site()
         if not isinstance(when, datetime) or when.utcoffset() is None:
-            self._asked.refuse(
+            asked.refuse(
                 f"when must be a datetime with a time zone, such as tx.now + timedelta(days=1); "
                 f"got {when!r}"
             )
         until_ms = -((_EPOCH - when) // _MS)
-        if until_ms - self._asked.now_ms > FLOW_WAIT_MS_MAX:
-            self._asked.refuse(f"{when} is more than 90 days away: sleep several times")
-        return self._asked.track(self._sleep(WaitFor(site, until_ms=max(until_ms, 0))), site)
-
-    def _target(self, handler: Any) -> Target:
-        key = handler
-        if not isinstance(handler, str):
-            service = getattr(getattr(handler, "__self__", None), "name", None)
-            if not isinstance(service, str):
-                self._asked.refuse(
-                    "handler must be a method of a service instance, such as stock.prepare_take, "
-                    f'or "service.operation"; got {getattr(handler, "__qualname__", handler)!r}'
-                )
-            key = f"{service}.{handler.__name__}"
-        target = self._asked.targets.get(key)
-        if target is None:
-            self._asked.refuse(
-                f"{key} is not a prepare_, transact_ or perform_ operation of the flow's "
-                "services=[...]"
-            )
-        return target
-
-    def _new_step(
-        self,
-        target: Target,
-        request: Any,
-        name: str | None,
-        finish_retry: RetryPolicy,
-        site: CallSite,
-    ) -> FlowStep:
-        asked = self._asked
-        try:
-            payload = encode_plain(request)
-        except (TypeError, ValueError, OverflowError) as error:
-            asked.refuse(f"the request cannot be sent: {error}")
-        if len(payload) > REQUEST_BYTES_MAX:
-            asked.refuse(f"the request has {len(payload)} bytes, at most {REQUEST_BYTES_MAX}")
-        step = FlowStep(
-            asked.new_name(name, target.operation),
-            target.service,
-            target.operation,
-            payload,
-            target.part == "transact",
-            site,
-            self._policy("finish_retry", finish_retry),
-        )
-        asked.begin(step)
-        return step
-
-    def _policy(self, name: str, policy: RetryPolicy) -> RetryPolicy:
-        if not isinstance(policy, RetryPolicy):
-            self._asked.refuse(f"{name} must be a RetryPolicy; got {policy!r}")
-        return policy
-
-    def _duration_ms(self, timeout: timedelta) -> int:
-        if not isinstance(timeout, timedelta) or timeout > FLOW_WAIT_MS_MAX * _MS:
-            self._asked.refuse(f"timeout must be a timedelta of at most 90 days; got {timeout!r}")
-        # The time left until a date may be negative
-        return max(timeout // _MS, 1)
+        if until_ms - asked.now_ms > FLOW_WAIT_MS_MAX:
+            asked.refuse(f"{when} is more than 90 days away: sleep several times")
+        return asked.track(self._sleep(WaitFor(site, until_ms=max(until_ms, 0))), site)
 
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
-        self._asked.begin(step)
+        for begun in self._asked.checked().gathers:
+            begun.append(step)
         await Ask([step])
         answer = step.answer
         assert answer is not None
@@ -548,7 +550,7 @@ class Tx:
         return target.read_result(answer.result)
 
     async def _sleep(self, wait: WaitFor) -> None:
-        if self._asked.gathers:
+        if self._asked.checked().gathers:
             self._asked.refuse("a flow cannot wait inside tx.gather: wait before or after it")
         await Ask([], wait)
 
@@ -588,7 +590,7 @@ class Tx:
         """Resume each branch once. Returns the steps that they await, or raises the first error."""
         steps: list[FlowStep] = []
         failure: Exception | None = None
-        gathers = self._asked.gathers
+        gathers = self._asked.checked().gathers
         gathers.append(begun)
         try:
             for index, branch in list(running.items()):
