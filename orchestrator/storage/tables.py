@@ -400,8 +400,9 @@ class LogMemory(NamedTuple):
 class LogTables(Tables):
     """The records of the transaction log, and the indexes over them."""
 
-    # A failover or a restore may have lost the decisions of transactions with a lower epoch
-    loss_epoch = 0
+    # The last failover or restore that may have lost commits: an epoch above all that were issued
+    # before it, and when it was noticed (Unix ms)
+    loss_epoch = loss_ms = 0
     # Changes whenever the database may have lost commits, after which sequences can recur
     history = ""
 

@@ -117,13 +117,14 @@ class Batch:
         last_record: int,
         now_ms: int,
         watermark_ms: int,
+        loss_ms: int,
     ) -> None:
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_act = memory.last_act
         self._bound, self._stored, self._acts = known
         self._changes, self._index = changes, index
         self.last_record = last_record
-        self._now_ms, self._watermark_ms = now_ms, watermark_ms
+        self._now_ms, self._watermark_ms, self._loss_ms = now_ms, watermark_ms, loss_ms
         self._admitting = True
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
@@ -384,9 +385,7 @@ class Batch:
         if flow.wake_ms is None or flow.wait is None:
             # The reply to the first Woken may have been lost, and only a reply resumes the flow
             is_repeat = bool(flow.wakes) and flow.wakes[-1].stage == record.stage
-            return (
-                AppendResult(AppendStatus.STORED, stored=self._load(txn)) if is_repeat else REFUSED
-            )
+            return self._woken_result(txn, record.stage) if is_repeat else REFUSED
         if record.stage != transaction.stages - 1 or record.at_ms < flow.wake_ms:
             return REFUSED
         by_event = flow.event(flow.wait.event, flow.wait.item) is not None
@@ -396,7 +395,12 @@ class Batch:
         if transaction.recoveries:
             transaction.recoveries = 0
             self._changes.recovered.append((0, 0, txn))
-        return AppendResult(AppendStatus.STORED, stored=self._load(txn))
+        return self._woken_result(txn, record.stage)
+
+    def _woken_result(self, txn: str, stage: int) -> AppendResult:
+        may_be_lost = _earliest_wake_ms(self._flows[txn], stage) < self._loss_ms
+        stored = replace(self._load(txn), predates_loss=may_be_lost)
+        return AppendResult(AppendStatus.STORED, stored=stored)
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
         self._flows[txn] = replace(self._flows[txn], wake_ms=None)
@@ -566,6 +570,19 @@ def _has_timed_out(flow: FlowRecords, event: Signalled) -> bool:
     """Whether the latest wait for an event that has not arrived is over."""
     waits = [stage.number for stage in flow.stages if _awaits(stage.wait, event)]
     return any(wake.stage in waits[-1:] for wake in flow.wakes)
+
+
+def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
+    """The earliest time at which a wait may have ended before, in commits that a failover lost.
+
+    An event that is missing may have been lost too, at any time since the wait began. One that
+    arrived after the failover lets the flow continue, or every sleeper would need an operator.
+    """
+    wait = flow.stages[stage].wait
+    assert wait is not None
+    if event := flow.event(wait.event, wait.item):
+        return max(wait.since_ms, min(event.at_ms, wait.until_ms))
+    return wait.since_ms if wait.event else max(wait.since_ms, wait.until_ms)
 
 
 def _has_room_for(flow: FlowRecords, event: Signalled) -> bool:

@@ -222,6 +222,7 @@ class LogStore:
                 last_record=self._last_record,
                 now_ms=now_ms,
                 watermark_ms=self._watermark.ms,
+                loss_ms=self.tables.loss_ms,
             )
             results = [
                 batch.apply(r, admitting=admitting) if wanted else None

@@ -2,18 +2,30 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from contextlib import suppress
 
 import pytest
+from msgspec.structs import replace
 
+from conformance.flow_log import FlowLog, event
 from postgres.owners import NOW, PARTITION, Log, Stores
 from postgres.test_histories import dump
 from postgres.test_sql_service import Done, Job, Scripted
 from raytx import Call
 from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import AppendRequest, Begun, EpochRecord, TakeRequest
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.core.records import (
+    AppendRequest,
+    Begun,
+    EpochRecord,
+    Staged,
+    TakeRequest,
+    Woken,
+)
 from raytx.orchestrator.storage.tables import SupersededError
+from unit.transaction_log.log_bench import DAY
 
 
 def begin(log: Log, key: str) -> None:
@@ -51,6 +63,34 @@ def test_only_a_loss_or_a_possible_one_flags_transactions(
         # As after a restart of the server
         stores.rows("UPDATE histories SET origin = ''")
         assert flagged(stores) == expected
+
+
+def test_a_wake_is_flagged_if_it_may_have_happened_before_the_loss(postgres_url):
+    with Stores(postgres_url) as stores:
+        log = FlowLog(stores.place.open_log)
+        stores.callback(lambda: log.store.close())  # noqa: PLW0108 - `reopen` replaces the store
+        later_ms = int(time.time() * 1_000) + DAY
+        waits = {
+            "event before": FlowWait("ok", "", NOW, later_ms),
+            "event after": FlowWait("ok", "", NOW, later_ms),
+            "no event": FlowWait("ok", "", NOW, later_ms),
+            "timer before": FlowWait("", "", NOW, NOW + 1),
+            "timer after": FlowWait("", "", NOW, later_ms),
+            "wait after": FlowWait("ok", "", later_ms, later_ms),
+        }
+        ids = {name: log.flow() for name in waits}
+        log.append(*(Staged(ids[name], 0, NOW, [], [], one) for name, one in waits.items()))
+        log.append(event(ids["event before"]))
+        dump(stores)()
+        log.reopen()
+        log.take("first")
+        log.sequence = 100
+        log.append(replace(event(ids["event after"]), at_ms=later_ms))
+        # The second reply repeats a lost one
+        for _ in range(2):
+            woken = log.append(*(Woken(txn, 0, later_ms) for txn in ids.values()))
+            found = [name for name, one in zip(ids, woken, strict=True) if one.stored.predates_loss]
+            assert found == ["event before", "no event", "timer before"]
 
 
 def test_a_service_names_the_operations_that_call_other_systems():

@@ -128,9 +128,9 @@ def read_losses(connection: Connection) -> list[Loss]:
     return [Loss(*row[1:]) for row in connection.rows(_LOSSES)]
 
 
-def floor_of_last_loss(sql: Sql) -> int:
-    """An epoch above all that were issued before the last loss; 0 if there was no loss."""
-    return max((row[0] for row in sql.rows(_LOSSES)), default=0)
+def last_loss(sql: Sql) -> tuple[int, int]:
+    """Return `LogTables.loss_epoch` and `loss_ms`; both are 0 if there was no loss."""
+    return max((row[:2] for row in sql.rows(_LOSSES)), default=(0, 0))
 
 
 def _fence_all(connection: Connection, floor: int) -> None:

@@ -16,7 +16,7 @@ from raytx.orchestrator.storage.postgres.days import (
     suffix_of,
     unless_read,
 )
-from raytx.orchestrator.storage.postgres.histories import floor_of_last_loss
+from raytx.orchestrator.storage.postgres.histories import last_loss
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import (
     PostgresTables,
@@ -91,7 +91,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
 
     def _check(self) -> None:
         self._check_tail()
-        self.loss_epoch = floor_of_last_loss(self)
+        self.loss_epoch, self.loss_ms = last_loss(self)
         self.history = str(self._history)
 
     def _days_of(self, changes: LogChanges) -> set[int]:
