@@ -341,7 +341,7 @@ NOTHING_PAUSED = Pauses()
 
 
 class AppendReply(Wire, frozen=True):
-    """The answer to an append, with the results in the order of the records."""
+    """The results of an append, in order; records beyond the last result were not processed."""
 
     schema: int
     results: list[AppendResult]

@@ -135,9 +135,10 @@ class Appender:
             else:
                 records.append(EpochRecord(epoch, record))
         reply = await self._durable(records)
-        self._deliver(
-            [*zip([one.record for one in records], reply.results, strict=True), *fenced], reply
-        )
+        sent = [one.record for one in records]
+        # The log answers only the first records if their stored transactions are large
+        self._queue[:0] = sent[len(reply.results) :]
+        self._deliver([*zip(sent, reply.results, strict=False), *fenced], reply)
 
     async def _durable(self, records: list[EpochRecord]) -> AppendReply:
         delay_s = RETRY_S_MIN
