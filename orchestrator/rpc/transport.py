@@ -36,8 +36,7 @@ RETRY_S = 0.05
 K = TypeVar("K")
 T = TypeVar("T")
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-_STORED = msgspec.msgpack.Decoder(list[StoredTransaction])
-_STORED_OR_ID = msgspec.msgpack.Decoder(list[StoredTransaction | str])
+_LOADED = msgspec.msgpack.Decoder(list[StoredTransaction | str] | None)
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
 _DUE = msgspec.msgpack.Decoder(list[DueSleeper])
@@ -88,12 +87,22 @@ class RemoteLog:
         return _TAKE.decode(await self._take.call(encode(request)))
 
     async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
-        return _STORED.decode(await self._load.call(encode(LoadRequest(keys, transactions))))
+        return await self._load_in_parts(keys, transactions, sleepers_by_id=False)
 
     async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
         """Like `load`, but return only the id of an undecided sleeper."""
-        request = LoadRequest([], transactions, sleepers_by_id=True)
-        return _STORED_OR_ID.decode(await self._load.call(encode(request)))
+        return await self._load_in_parts([], transactions, sleepers_by_id=True)
+
+    async def _load_in_parts(
+        self, keys: list[str], ids: list[str], *, sleepers_by_id: bool
+    ) -> list[Any]:
+        """Halve a request for as long as the log finds its answer too large."""
+        request = LoadRequest(keys, ids, sleepers_by_id)
+        found: list[Any] | None = _LOADED.decode(await self._load.call(encode(request)))
+        if found is None:
+            found = await self._load_in_parts(keys[::2], ids[1::2], sleepers_by_id=sleepers_by_id)
+            found += await self._load_in_parts(keys[1::2], ids[::2], sleepers_by_id=sleepers_by_id)
+        return found
 
     async def due(self, request: DueRequest) -> list[DueSleeper]:
         return _DUE.decode(await self._due.call(encode(request)))

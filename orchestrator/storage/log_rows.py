@@ -6,6 +6,7 @@ The table `records` holds every fact of the log, and the other tables index it. 
 
 import hashlib
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -43,11 +44,16 @@ COMMITTED, ABORTED = "committed", "aborted"
 FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2}
 _KNOWN_MAX = 4_096
 _KEY_HASH = hashlib.blake2b(digest_size=16)
-_STORED = """
-SELECT t.txn, t.state, t.ended_ms, t.parked, t.recoveries, b.data, d.data
+_BEGUN_AND_DECIDED = """
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
-LEFT JOIN records d ON d.sequence = t.decided_sequence
-WHERE t.txn IN"""
+LEFT JOIN records d ON d.sequence = t.decided_sequence WHERE t.txn IN"""
+_FLOW_RECORDS = "FROM flow_records f JOIN records r USING (sequence) WHERE f.txn IN"
+_STORED = f"""
+SELECT t.txn, t.state, t.ended_ms, t.parked, t.recoveries, b.data, d.data {_BEGUN_AND_DECIDED}"""
+_SIZES = (
+    f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AND_DECIDED}",
+    f"SELECT f.txn, length(r.data) {_FLOW_RECORDS}",
+)
 
 
 class Envelope(Wire, frozen=True):
@@ -135,6 +141,14 @@ def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction
     ]
 
 
+def stored_sizes(sql: Sql, transactions: Sequence[str]) -> Counter[str]:
+    sizes: Counter[str] = Counter()
+    for query in _SIZES:
+        for txn, size in sql.rows_in(query, transactions):
+            sizes[txn] += size
+    return sizes
+
+
 def _load_flows(sql: Sql, transactions: Sequence[str]) -> dict[str, FlowRecords]:
     if not transactions:
         return {}
@@ -149,8 +163,7 @@ def _load_flows(sql: Sql, transactions: Sequence[str]) -> dict[str, FlowRecords]
 
 def flow_rows(sql: Sql, transactions: Sequence[str]) -> list[tuple[int, bytes]]:
     """Sequence and data of the Staged, Woken and Signalled records of these flows, in order."""
-    query = "SELECT f.sequence, r.data FROM flow_records f JOIN records r USING (sequence)"
-    return sorted(sql.rows_in(f"{query} WHERE f.txn IN", transactions))
+    return sorted(sql.rows_in(f"SELECT f.sequence, r.data {_FLOW_RECORDS}", transactions))
 
 
 def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:

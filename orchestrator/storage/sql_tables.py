@@ -2,6 +2,7 @@
 
 # ruff: noqa: S608 - queries are made of constants; `tables.py` explains the methods
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from raytx.orchestrator.storage.log_rows import (
     load_resolved,
     load_stored,
     stored_act,
+    stored_sizes,
 )
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
@@ -140,6 +142,9 @@ class SqlLogTables(LogTables):
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         return load_stored(self.sql, transactions)
+
+    def sizes(self, transactions: Sequence[str]) -> Counter[str]:
+        return stored_sizes(self.sql, transactions)
 
     def due(
         self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 import zlib
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -421,6 +422,10 @@ class LogTables(Tables):
     @abstractmethod
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these ids that the log knows, in any order."""
+
+    @abstractmethod
+    def sizes(self, transactions: Sequence[str]) -> Counter[str]:
+        """About how many bytes `stored` returns for each transaction, without reading them."""
 
     @abstractmethod
     def due(

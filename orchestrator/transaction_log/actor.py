@@ -25,14 +25,18 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.log_rows import undecided_sleepers
+from raytx.orchestrator.storage.log_rows import (
+    bound_to,
+    load_stored,
+    stored_sizes,
+    undecided_sleepers,
+)
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
-from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.transaction_log.store import REPLY_BYTES_MAX, LogStore
 
 PURGE_EVERY_S = 10.0
 # Transactions deleted at a time, some 20 ms: appends wait no longer than that.
@@ -75,13 +79,15 @@ class LogProcess(Process):
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
         return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
 
-    def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str]:
+    def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str] | None:
         """Read from a snapshot, which also shows the writes of a successor."""
-        snapshot, ids = place_at(spec.data_dir).read_log(), request.transactions
-        with closing(LogReader(snapshot)) as reader:
-            asleep = undecided_sleepers(snapshot, ids) if request.sleepers_by_id else []
-            found = reader.load(request.keys, list({*ids}.difference(asleep)))
-        return [*(msgspec.structs.replace(one, stamp=reader.last_record) for one in found), *asleep]
+        with closing(place_at(spec.data_dir).read_log()) as log:
+            asleep = undecided_sleepers(log, request.transactions) if request.sleepers_by_id else []
+            ids = list({*request.transactions, *bound_to(log, request.keys).values()} - {*asleep})
+            if len(ids) > 1 and stored_sizes(log, ids).total() > REPLY_BYTES_MAX:
+                return None
+            found, stamp = load_stored(log, ids), log.meta["last_record"]
+        return [*(msgspec.structs.replace(one, stamp=stamp) for one in found), *asleep]
 
 
 class TransactionLog(Actor):
@@ -233,7 +239,7 @@ class TransactionLog(Actor):
         return self._waiting_for().encode()
 
     async def load(self, payload: bytes) -> bytes:
-        """Answer a `LoadRequest` with a list of `StoredTransaction`s and ids."""
+        """Answer a `LoadRequest` with `StoredTransaction`s and ids; nil if too large."""
         request = _LOAD.decode(payload)
         await self._serving()
         return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)

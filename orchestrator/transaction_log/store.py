@@ -7,6 +7,7 @@ read when the log is opened, and again after a failed write.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from raytx.orchestrator.core.records import (
     Decision,
     DueRequest,
     DueSleeper,
+    EpochRecord,
     Pause,
     Pauses,
     Signalled,
@@ -33,6 +35,7 @@ from raytx.orchestrator.core.records import (
     Woken,
     encode,
 )
+from raytx.orchestrator.rpc.batching import count_that_fits
 from raytx.orchestrator.storage.log_rows import TimeIndex
 from raytx.orchestrator.storage.processes import boot_ms
 from raytx.orchestrator.storage.tables import (
@@ -57,6 +60,9 @@ T = TypeVar("T")
 ACTS_KEPT_MS = 400 * 24 * 3_600_000
 # Cancelled sleepers in one answer; the shard gets the others when it asks again
 CANCELLED_DUE_MAX = 1_024
+# Of the stored transactions in one reply; a larger one travels alone. Without this limit, a reply
+# could take longer than its call may, at every retry.
+REPLY_BYTES_MAX = 32 * 1024 * 1024
 # The records whose rules may need more of an open transaction than memory has
 _READ_TABLES = frozenset({Act, Staged, Woken, Signalled})
 _NO_SHARD = ShardProgress("", "", 0, 0)
@@ -126,7 +132,10 @@ class LogStore:
         return self._owners.get(partition)
 
     def append(self, requests: Sequence[AppendRequest], now_ms: int) -> list[AppendReply]:
-        """Store the records of several requests, in order, with one fsync."""
+        """Store the records of several requests, in order, with one fsync.
+
+        If a reply would be too large, only the first records of its request are processed.
+        """
         admitting = self.tables.has_room(now_ms)
         try:
             return self._append(requests, now_ms, admitting=admitting)
@@ -158,7 +167,10 @@ class LogStore:
         # On a full disk only cancelled sleepers wake, which releases their holds
         if request.limit > 0 and tables.has_room(request.now_ms):
             rows += tables.due(partitions, WAKE_SIGNALLED, request.now_ms, request.limit)
-        return [DueSleeper(*row) for row in rows]
+        # Their wakes then take one append, and delay no other records for long
+        sizes = tables.sizes([txn for txn, _ in rows])
+        count = count_that_fits(rows, lambda row: sizes[row[0]], REPLY_BYTES_MAX)
+        return [DueSleeper(*row) for row in rows[:count]]
 
     def position(self) -> Position:
         """The newest position, with the commits that some ledger may not have applied yet."""
@@ -213,7 +225,12 @@ class LogStore:
         with self._writing() as changes:
             self._watermark.advance(now_ms)
             fresh = [self._is_fresh(request) for request in requests]
-            known = self._look_up([r for r, wanted in zip(requests, fresh, strict=True) if wanted])
+            requests, known = self._look_up(
+                [
+                    r if new else replace(r, records=[])
+                    for r, new in zip(requests, fresh, strict=True)
+                ]
+            )
             batch = Batch(
                 self._memory,
                 known,
@@ -224,10 +241,7 @@ class LogStore:
                 watermark_ms=self._watermark.ms,
                 loss_ms=self.tables.loss_ms,
             )
-            results = [
-                batch.apply(r, admitting=admitting) if wanted else None
-                for r, wanted in zip(requests, fresh, strict=True)
-            ]
+            results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
             self._save_sequences(requests, changes)
         self._last_record = batch.last_record
@@ -236,14 +250,14 @@ class LogStore:
         return [
             AppendReply(
                 SCHEMA_VERSION,
-                answers or [],
+                answers,
                 self._watermark.ms,
                 self._watermark.exempt,
-                answers is None,
+                not is_fresh,
                 self._memory.pauses.version,
                 self._last_record,
             )
-            for answers in results
+            for answers, is_fresh in zip(results, fresh, strict=True)
         ]
 
     def _note_wakes(self, times_ms: list[int]) -> None:
@@ -377,8 +391,8 @@ class LogStore:
             (one, *shards[one]) for one in {r.shard for r in requests} & shards.keys()
         ]
 
-    def _look_up(self, requests: Sequence[AppendRequest]) -> Known:
-        """Read everything that the rules may need; usually that is only whether keys are bound."""
+    def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
+        """Shorten the requests as needed, and read what the rules need: usually only the keys."""
         keys, named, acted_on = [], set(), set()
         for record in [item.record for request in requests for item in request.records]:
             if isinstance(record, (Begun, CancelledKey)):
@@ -394,9 +408,13 @@ class LogStore:
                 named.add(record.transaction)
         bound = self.tables.bound_to(keys) if keys else {}
         wanted = sorted(named.union(bound.values()))
+        if len(wanted) > 1:
+            sizes = self.tables.sizes(wanted)
+            if (fitting := [_fitting(one, bound, sizes) for one in requests]) != requests:
+                return self._look_up(fitting)
         stored = self.tables.stored(wanted) if wanted else []
         acts = self.tables.acts_of(sorted(acted_on)) if acted_on else []
-        return Known(bound, {one.begun.transaction: one for one in stored}, acts)
+        return requests, Known(bound, {one.begun.transaction: one for one in stored}, acts)
 
     def _count_take(self, request: TakeRequest, changes: LogChanges) -> int:
         """Count the shard's incarnations that took partitions in this run; returns its restarts."""
@@ -432,3 +450,15 @@ class LogStore:
                 transaction.recoveries = (0 if progress else transaction.recoveries) + crashed
                 transaction.taken_sequence = self._last_record
                 changes.recovered.append((transaction.recoveries, transaction.taken_sequence, txn))
+
+
+def _fitting(request: AppendRequest, bound: dict[str, str], sizes: Counter[str]) -> AppendRequest:
+    """Keep the first records whose stored transactions fit into one reply."""
+
+    def size(item: EpochRecord) -> int:
+        if isinstance(item.record, (Begun, CancelledKey)):
+            return sizes[bound.get(item.record.key, "")]
+        return sizes[item.record.transaction]
+
+    count = count_that_fits(request.records, size, REPLY_BYTES_MAX)
+    return replace(request, records=request.records[:count])

@@ -1,5 +1,6 @@
 """The transaction log's tables in memory; they have no index for searches."""
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
@@ -183,6 +184,10 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         known = self.contents.transactions
         return [known[txn] for txn in transactions if txn in known]
+
+    def sizes(self, transactions: Sequence[str]) -> Counter[str]:
+        found = self.stored(transactions)
+        return Counter({one.begun.transaction: len(msgspec.msgpack.encode(one)) for one in found})
 
     def due(
         self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
