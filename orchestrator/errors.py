@@ -1,8 +1,7 @@
 """Every error that raytx raises; `docs/reference/errors.md` is generated from the catalogue."""
 
-from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 
 class RaytxError(Exception):
@@ -114,278 +113,191 @@ class ErrorCode(StrEnum):
     EVENT_CONFLICT = "E_EVENT_CONFLICT"
 
 
-@dataclass(frozen=True, slots=True)
-class CatalogueEntry:
-    """The explanation of one code.
-
-    Attributes:
-        meaning: what happened.
-        definite: whether it is certain that nothing happened, or what did.
-        raised_by: the parts of raytx that raise it.
-        remedy: what the caller or an operator can do.
-    """
+class CatalogueEntry(NamedTuple):
+    """What a code means, and what the caller or an operator can do."""
 
     meaning: str
-    definite: bool
-    raised_by: str
     remedy: str
+    # Whether it is certain that nothing happened, or what did
+    definite: bool = True
 
 
 CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.INVALID_INPUT: CatalogueEntry(
         "the input or a request does not match its model",
-        True,
-        "client, shard, service",
         "correct the field that the message names, and submit again",
     ),
     ErrorCode.INVALID_KEY: CatalogueEntry(
         "the idempotency key is invalid",
-        True,
-        "client, shard",
         "use 1 to 256 bytes of UTF-8 text without control characters",
     ),
     ErrorCode.TOO_LARGE: CatalogueEntry(
         "an encoded input, step result or query answer exceeds 4 MiB",
-        True,
-        "client, shard, service",
         "split the transaction, or return less data",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no saga with this name or version",
-        True,
-        "client, shard",
         "check the name, or deploy the app that defines it",
     ),
     ErrorCode.KEY_CONFLICT: CatalogueEntry(
         "the key was already used with a different saga or input",
-        True,
-        "transaction log, shard",
         "use a new key for a new transaction",
     ),
     ErrorCode.OVERLOADED: CatalogueEntry(
         "too many transactions are open or waiting for one service, so this submit started nothing",
-        True,
-        "shard, client",
         "wait `retry_after_ms`, then retry with the same key",
     ),
     ErrorCode.DRAINING: CatalogueEntry(
         "the deployment is about to stop, so this submit started nothing",
-        True,
-        "shard",
         "wait `retry_after_ms`, then retry with the same key",
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
         "a required service or PostgreSQL is unavailable, so this submit started nothing. In an "
         "ABORTED outcome, a service's provider is down",
-        True,
-        "shard, client",
         "wait `retry_after_ms`, then retry with the same key, or with a new key after an abort; "
         "`raytx status` shows the cause",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
         "the transaction was aborted because its deadline passed",
-        True,
-        "shard",
         "submit with a new key, and consider a longer `deadline_ms`",
     ),
     ErrorCode.CANCELLED: CatalogueEntry(
-        "the transaction was cancelled before it was decided", True, "shard", "no action is needed"
+        "the transaction was cancelled before it was decided", "no action is needed"
     ),
     ErrorCode.SERVICE_UNAVAILABLE: CatalogueEntry(
         "the transaction was aborted because a service stayed silent or kept failing",
-        True,
-        "shard",
         "check the service that the outcome names, then submit with a new key",
     ),
     ErrorCode.SERVICE_ERROR: CatalogueEntry(
         "a service's code raised an exception, and its writes were discarded. Steps are retried; "
         "queries are not",
-        True,
-        "service",
         "read the traceback in the service's log and fix the bug",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
         "the app's code crashed or hung a shard or a service several times while it ran for this "
         "transaction or query, and is no longer run for it",
-        True,
-        "shard, service",
         "read the log of that process and deploy a fix; an undecided transaction was aborted, and "
         "`raytx retry` runs a step again that a service has parked",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
         "the transaction may be crashing its shard, and is being tried alone",
-        False,
-        "shard",
         "wait until it continues or is quarantined",
+        definite=False,
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
         "the transaction is parked because a failover or restore of the database may have lost its "
         "decision, and it has external steps",
-        False,
-        "shard",
         "check the external systems, then use `raytx retry` to commit it or `raytx cancel` to "
         "abort it",
+        definite=False,
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(
-        "no transaction has this id or key",
-        True,
-        "shard, client",
-        "check the id, or submit the key",
+        "no transaction has this id or key", "check the id, or submit the key"
     ),
     ErrorCode.NOT_READY: CatalogueEntry(
-        "the shard is still recovering, or does not own this partition", False, "shard", "ask again"
+        "the shard is still recovering, or does not own this partition", "ask again", definite=False
     ),
     ErrorCode.FENCED: CatalogueEntry(
-        "another process has taken over from the sender",
-        False,
-        "transaction log, service",
-        "no action is needed",
+        "another process has taken over from the sender", "no action is needed", definite=False
     ),
     ErrorCode.LATE_PREPARE: CatalogueEntry(
-        "a prepare arrived after its own rollback", True, "service", "no action is needed"
+        "a prepare arrived after its own rollback", "no action is needed"
     ),
     ErrorCode.EXPIRED: CatalogueEntry(
         "a prepare or perform is older than the retention watermark, and was not run",
-        True,
-        "service",
         "submit again with a new key",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
         "a retried prepare has a different request than the original",
-        True,
-        "service",
         "make the step's request builder deterministic",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
         "the message contradicts the ledger, so nothing was changed and the step is parked",
-        True,
-        "service",
         "run `raytx audit`, and investigate",
     ),
     ErrorCode.UNREACHABLE: CatalogueEntry(
         "the deployment cannot be reached",
-        False,
-        "client, command line",
         "check `raytx status`, then ask again with the same key, because the submit may have "
         "succeeded",
+        definite=False,
     ),
     ErrorCode.PENDING: CatalogueEntry(
         "the wait timed out, and the transaction continues",
-        False,
-        "client",
         "wait again on the handle, or ask by id or key",
+        definite=False,
     ),
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
         "a request builder raised an exception or built more than 16 MiB. An undecided "
         "transaction aborts; otherwise the step is parked",
-        True,
-        "shard",
         "fix the request builder",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
-        "a saga's definition is invalid",
-        True,
-        "Saga, Step, App",
-        "fix the step that the message names",
+        "a saga's definition is invalid", "fix the step that the message names"
     ),
     ErrorCode.SERVICE_DEFINITION: CatalogueEntry(
-        "a service's definition is invalid",
-        True,
-        "Service, App",
-        "fix the method or annotation that the message names",
+        "a service's definition is invalid", "fix the method or annotation that the message names"
     ),
     ErrorCode.CONFIG: CatalogueEntry(
         "a setting or option is invalid, the app cannot be imported, a different app is running, "
         "or a dependency is missing",
-        True,
-        "command line, client, actors",
         "correct the problem that the message names",
     ),
     ErrorCode.DATA_DIR: CatalogueEntry(
         "the data directory is a file, is not writable, or does not belong to raytx",
-        True,
-        "command line, client",
         "choose a writable directory",
     ),
     ErrorCode.DATA_DIR_IN_USE: CatalogueEntry(
         "another deployment is running on this data directory",
-        True,
-        "command line, client",
         "use that deployment, or stop it first (`raytx down`)",
     ),
     ErrorCode.STORE_REFUSED: CatalogueEntry(
         "a database is missing, damaged, outdated or incomplete",
-        True,
-        "transaction log, service",
         "restore the newest copy of the whole data directory, never a part of it",
     ),
     ErrorCode.DISK_FULL: CatalogueEntry(
         "a disk is full, so new transactions are rejected while open ones finish",
-        True,
-        "transaction log, service",
         "free some space, then retry with the same key, or with a new key after an abort",
     ),
     ErrorCode.TRACE_ROW: CatalogueEntry(
-        "a row of the trace cannot be parsed",
-        True,
-        "load generator",
-        "correct the row, or pass `--skip-bad`",
+        "a row of the trace cannot be parsed", "correct the row, or pass `--skip-bad`"
     ),
     ErrorCode.PAUSED: CatalogueEntry(
         "an operator has paused the saga or one of its services, so this submit started nothing",
-        True,
-        "shard",
         "retry with the same key once it is resumed; `raytx status` shows who paused it",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
         "only a parked step of a decided transaction can be resolved",
-        True,
-        "shard, transaction log",
         "use `raytx cancel` if the transaction is undecided; otherwise wait or use `raytx retry`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
         "the transaction was already decided differently or has ended, or the wait for this event "
         "has timed out",
-        True,
-        "operator actions, transaction log",
         "see `raytx show` for its outcome",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
         "an HTTP request has no valid token, or comes from another website",
-        True,
-        "HTTP API",
         "send the token of `raytx serve`: Authorization: Bearer TOKEN",
     ),
     ErrorCode.FLOW_FAILED: CatalogueEntry(
         "a flow's function raised an unexpected exception or broke a rule. The flow is aborted, or "
         "parked if it has waited before",
-        True,
-        "shard",
         "fix the line that the message names and reload, or cancel the transaction",
     ),
     ErrorCode.REPLAY: CatalogueEntry(
         "on replay, a flow asked for other steps than those in the log. It is aborted, or parked "
         "if it has waited before",
-        True,
-        "shard",
         "make the function deterministic, or restore it and deploy the change as a new version",
     ),
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
         "the flow was aborted because an event did not arrive in time",
-        True,
-        "shard",
         "submit with a new key, or catch `WaitTimeout` in the flow",
     ),
     ErrorCode.UNKNOWN_EVENT: CatalogueEntry(
         "the transaction's flow has no event with this name",
-        True,
-        "client, shard",
         "use one of the names in the flow's `events`",
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
         "the flow has already accepted this event with a different body",
-        True,
-        "transaction log",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
     ),
 }

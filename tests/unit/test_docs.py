@@ -57,7 +57,6 @@ def test_every_error_code_and_refusal_is_in_the_catalogue() -> None:
 def test_entries_say_something() -> None:
     for code, entry in CATALOGUE.items():
         assert entry.meaning, code
-        assert entry.raised_by, code
         assert entry.remedy, code
 
 
