@@ -66,10 +66,9 @@ class Flow(Saga, Generic[InputT, ValueT]):
     def __post_init__(self) -> None:
         Saga.__post_init__(self)
         self._check_run()
-        object.__setattr__(self, "targets", self._index_services())
-        object.__setattr__(self, "by_event", self._index_events())
-        object.__setattr__(self, "value_type", self._return_annotation())
-        object.__setattr__(self, "_read_value", self._value_reader())
+        self._set(targets=self._index_services(), by_event=self._index_events())
+        self._set(value_type=self._return_annotation())
+        self._set(_read_value=self._value_reader())
 
     def event_named(self, name: str) -> Event[Any]:
         """Return the flow's event of that name.

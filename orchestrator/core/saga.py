@@ -286,34 +286,34 @@ class Saga:
                 f"saga {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"
             )
-        object.__setattr__(self, "deadline_ms", in_ms(self.deadline_ms))
+        self._set(deadline_ms=in_ms(self.deadline_ms))
         _check_numbers(self)
         _check_parts(self)
-        object.__setattr__(self, "open_ended", is_open_ended(self.input))
-        object.__setattr__(self, "by_name", _index(self.name, self.steps))
+        by_name = _index(self.name, self.steps)
         self._check_steps()
-        object.__setattr__(self, "layers", _layers(self.name, self.by_name))
-        object.__setattr__(self, "ancestors", _ancestors(self.by_name, self.layers))
-        reads = {name: tuple(sorted(found)) for name, found in self.ancestors.items()}
-        object.__setattr__(self, "reads", reads)
-        object.__setattr__(
-            self, "prepares", tuple(step for step in self.steps if not step.is_performed)
+        layers = _layers(self.name, by_name)
+        ancestors = _ancestors(by_name, layers)
+        prepares = tuple(step for step in self.steps if not step.is_performed)
+        performs = tuple(step for step in self.steps if step.after_commit)
+        self._set(
+            open_ended=is_open_ended(self.input),
+            by_name=by_name,
+            layers=layers,
+            ancestors=ancestors,
+            reads={name: tuple(sorted(found)) for name, found in ancestors.items()},
+            prepares=prepares,
+            roots=tuple(step for step in prepares if not step.after),
+            performs=performs,
+            abort_performs=tuple(step for step in self.steps if step.after_abort),
+            commit_steps=tuple(step for step in self.steps if not step.after_abort),
+            dependents=_after_each(by_name, prepares),
+            followers=_after_each(by_name, performs),
+            outline=" ".join(f"{step.name}@{step.service}" for step in prepares),
         )
-        object.__setattr__(self, "roots", tuple(step for step in self.prepares if not step.after))
-        object.__setattr__(
-            self, "performs", tuple(step for step in self.steps if step.after_commit)
-        )
-        object.__setattr__(
-            self, "abort_performs", tuple(step for step in self.steps if step.after_abort)
-        )
-        object.__setattr__(
-            self, "commit_steps", tuple(step for step in self.steps if not step.after_abort)
-        )
-        object.__setattr__(self, "dependents", _after_each(self.by_name, self.prepares))
-        object.__setattr__(self, "followers", _after_each(self.by_name, self.performs))
-        object.__setattr__(
-            self, "outline", " ".join(f"{step.name}@{step.service}" for step in self.prepares)
-        )
+
+    def _set(self, **fields: object) -> None:
+        for name, value in fields.items():
+            object.__setattr__(self, name, value)
 
     def _check_steps(self) -> None:
         if all(step.is_performed for step in self.steps):
