@@ -16,10 +16,11 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from raytx.orchestrator.console.pages import Site
-from raytx.orchestrator.console.queries import ACTION_STATES, BULK_ACTIONS, Brief, filters_of
+from raytx.orchestrator.console.queries import ACTION_STATES, BULK_ACTIONS, filters_of
 from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
 
 # In one action
 TRANSACTIONS_MAX = 500
@@ -56,12 +57,12 @@ class Action(NamedTuple):
             return {"saga": self.saga or None, "service": self.service or None, **recorded}
         return {"transactions": list(self.transactions), **recorded}
 
-    def applies_to(self, one: Brief | None) -> bool:
+    def applies_to(self, one: TransactionSummary | None) -> bool:
         if one is None or one.state not in ACTION_STATES[self.name]:
             return False
         if one.sleeping:
             return self.name == "cancel"
-        return self.name != "resolve" or self.step in one.parked
+        return self.name != "resolve" or any(self.step == it.step for it in one.parked_steps)
 
 
 class ActionResult(NamedTuple):
@@ -169,7 +170,7 @@ class ActionPages:
         problem: str = "",
         more: bool = False,
     ) -> Response:
-        known = self._site.queries.briefs(action.transactions)
+        known = self._site.queries.summaries(action.transactions)
         possible = [one for one in action.transactions if action.applies_to(known.get(one))]
         return self._site.render(
             request,

@@ -146,7 +146,7 @@ def search(site: Site, request: Request) -> Response:
         "search.html",
         200 if found else 404,
         text=text[:TEXT_LENGTH_MAX],
-        found=site.queries.briefs(found),
+        found=site.queries.summaries(found),
     )
 
 

@@ -52,18 +52,6 @@ _CHOICES = {"yes": True, "no": False}
 _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
-class Brief(NamedTuple):
-    """A one-line view of a transaction; `parked` names its parked steps."""
-
-    transaction: str
-    saga: str
-    state: str
-    business_key: str
-    began_ms: int
-    parked: list[str]
-    sleeping: bool = False
-
-
 class Deployed(NamedTuple):
     sagas: dict[str, list[int]]
     services: list[str]
@@ -177,21 +165,9 @@ class Queries:
         with self._log() as log:
             return log.pauses().paused
 
-    def briefs(self, transactions: Sequence[str]) -> dict[str, Brief]:
+    def summaries(self, transactions: Sequence[str]) -> dict[str, TransactionSummary]:
         with self._log() as log:
-            found = log.load([], transactions)
-        return {
-            one.begun.transaction: Brief(
-                one.begun.transaction,
-                one.begun.saga,
-                one.state.name.lower(),
-                str(redact(one.begun.business_key)),
-                one.begun.began_ms,
-                [parked.step for parked in one.parked],
-                one.flow is not None and one.flow.wait is not None,
-            )
-            for one in found
-        }
+            return {one.transaction: _redacted(one) for one in map(log.lookup, transactions) if one}
 
     def log_facts(self) -> LogFacts:
         with self._log() as log:
