@@ -12,7 +12,6 @@ from raytx.orchestrator.cli.query import Timeout, parse_object
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.json_documents import has_exact_numbers
 
 
 def signal(
@@ -42,17 +41,16 @@ def signal(
     with report_errors(as_json=as_json):
         document = parse_object(body, "BODY", '{"approved": true}')
         from raytx.orchestrator.client.client import Client  # noqa: PLC0415 - slow to import
-        from raytx.orchestrator.client.json_forms import exact_event  # noqa: PLC0415
+        from raytx.orchestrator.client.json_forms import event_models, exact_event  # noqa: PLC0415
         from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
         with Client(attach(data)) as client:
             stored = _find(client.deployment.place, transaction)
             identity = stored.begun.transaction if stored else None
-            if has_exact_numbers(document):
-                document = exact_event(client.deployment.app, event, document, stored)
+            models = event_models(client.deployment.app, event, stored)
             accepted = client.signal(
                 event,
-                document,
+                exact_event(event, models, document),
                 key=None if identity else transaction,
                 transaction=identity,
                 item=item,

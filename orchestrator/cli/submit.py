@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import bz2
-import difflib
 import gzip
 import json
 import lzma
@@ -15,7 +14,7 @@ import unicodedata
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any, NamedTuple, Self
@@ -28,6 +27,7 @@ from rich.text import Text
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
 from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE, report_errors
+from raytx.orchestrator.client import spelling
 from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, describe
@@ -347,10 +347,6 @@ class _Envelope(BaseModel):
 
 
 MEMBERS = tuple(_Envelope.model_fields)
-# Names of at least this `difflib` ratio are taken for one name and its misspelling.
-_SIMILAR = 0.8
-# How many members of an object are searched for a misspelt name.
-_COMPARED_MAX = 1_000
 _EXPECTED_FORM = 'write {"saga": ..., "key": ..., "input": {...}}'
 
 
@@ -388,13 +384,13 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         except ValidationError as error:
             raise invalid_input(describe(error)) from None
         saga = app.saga(found.saga)
-    _check_names(found.input, saga)
+    spelling.check_names(saga.name, saga.input, found.input)
     try:
         found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
         _check_input(saga, found.input)
     except ValidationError as error:
         raise invalid_input(
-            f"{saga.name}: {_hint(error, found.input) or describe(error)}"
+            f"{saga.name}: {spelling.hint(error, found.input) or describe(error)}"
         ) from None
     except TypeError as error:
         # Of one of the app's validators; `Saga.encode_input` treats it the same way
@@ -416,11 +412,10 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     """Refuse saga, key or deadline among the members of an input, which might ignore them."""
     if model.model_config.get("extra") == "allow":
         return
-    unknown = islice((name for name in value if name not in _names(model)), _COMPARED_MAX)
-    meant = {name: near for name in unknown if (near := _near(name, MEMBERS, _ratio_needed(model)))}
+    meant = dict(spelling.near_misses(model, value, MEMBERS))
     for name, near in meant.items():
         if name != near:
-            raise invalid_input(f'unknown member "{field_name([name])}": write {near}')
+            raise invalid_input(spelling.correction([], name, near))
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (
@@ -429,76 +424,6 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
             else 'the member "input" is missing'
         )
         raise invalid_input(f"{problem}: {_EXPECTED_FORM}")
-
-
-def _check_names(data: dict[str, Any], saga: Saga) -> None:
-    """Refuse a misspelt member, even if the saga's model ignores unknown members."""
-    known = _names(saga.input)
-    if saga.input.model_config.get("extra") == "allow" or data.keys() <= known:
-        return
-    absent = {name for name in known if name not in data}
-    for name in islice((name for name in data if name not in known), _COMPARED_MAX):
-        if near := _near(name, absent, _ratio_needed(saga.input)):
-            raise invalid_input(f'{saga.name}: unknown member "{field_name([name])}": write {near}')
-
-
-def _hint(error: ValidationError, data: dict[str, Any]) -> str:
-    """Say what to write for a misspelt required member, or for a whole number written as 2.0."""
-    for problem in error.errors(include_url=False, include_input=False):
-        *path, name = problem["loc"] or ("",)
-        beside, value = _at(data, path), _at(data, [*path, name])
-        member = field_name(problem["loc"])
-        if problem["type"] == "int_type" and isinstance(value, float) and value.is_integer():
-            return f"{member}: expected a whole number, write {int(value)} instead of {value}"
-        if (
-            problem["type"] == "missing"
-            and isinstance(beside, dict)
-            and (near := _near(str(name), islice(beside, _COMPARED_MAX), _SIMILAR))
-        ):
-            return f'unknown member "{field_name([*path, near])}": write {member}'
-    return ""
-
-
-def _at(value: Any, path: list[int | str]) -> Any:
-    for part in path:
-        try:
-            value = value[part]
-        except (KeyError, IndexError, TypeError):
-            return None
-    return value
-
-
-@cache
-def _names(model: type[BaseModel]) -> set[str]:
-    names = set()
-    for name, field in model.model_fields.items():
-        alias = field.validation_alias or field.alias
-        choices = getattr(alias, "choices", [alias])
-        names |= {
-            name,
-            *(str(getattr(one, "path", [one])[0]) for one in choices if one is not None),
-        }
-    return names
-
-
-def _ratio_needed(model: type[BaseModel]) -> float:
-    """Return how similar an unknown name must be to count as misspelt.
-
-    A model that forbids unknown members refuses the name anyway. One that ignores them may have
-    been given it on purpose, so only letter case and punctuation may differ.
-    """
-    return _SIMILAR if model.model_config.get("extra") == "forbid" else 1.0
-
-
-def _near(name: str, among: Iterable[str], ratio: float) -> str:
-    """Return the name that was probably meant; "" where none is similar."""
-    plain = {_letters(one): one for one in among}
-    found = difflib.get_close_matches(_letters(name), plain, n=1, cutoff=ratio)
-    return plain[found[0]] if found else ""
-
-
-def _letters(name: str) -> str:
-    return "".join(filter(str.isalnum, name.casefold()))
 
 
 def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:

@@ -4,7 +4,7 @@ A client gets results, values and answers as plain data, which has lost the alia
 serializers of their models. In the other direction, plain data would lose the digits of numbers.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -13,6 +13,7 @@ from pydantic import BaseModel, RootModel, ValidationError
 from raytx.actors.runtime.query import Query
 from raytx.actors.service import Refused, Service
 from raytx.orchestrator.client.handle import Outcome, Snapshot, Waiting
+from raytx.orchestrator.client.spelling import check_names, typo_in_event
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.records import LoggedStep, StoredTransaction
 from raytx.orchestrator.core.saga import Saga, Step
@@ -137,21 +138,33 @@ def query_of(app: App, service: str, name: str) -> Query | None:
 def exact_request(app: App, service: str, name: str, document: Any) -> Any:
     """Prepare a parsed request for `Client.query`; the service reports an unknown query."""
     known = query_of(app, service, name)
-    if known is None or not has_exact_numbers(document):
+    if known is None:
         return document
+    check_names(name, known.request, document)
     return _read_exactly(name, known.request, document)
 
 
-def exact_event(app: App, name: str, document: Any, stored: StoredTransaction | None) -> Any:
-    """Prepare a parsed body that `has_exact_numbers` for `Client.signal`."""
-    for saga in _candidates(app, "", stored):
-        if isinstance(saga, Flow) and name in saga.by_event:
-            return _read_exactly(f"event {name}", saga.by_event[name].model, document)
-    # The shard reports the unknown event
-    return with_shortest_numbers(document) or document
+def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:
+    """Return the models that an event may have: only one if its transaction is known."""
+    flows = (one for one in _candidates(app, "", stored) if isinstance(one, Flow))
+    models = list(dict.fromkeys(one.by_event[name].model for one in flows if name in one.by_event))
+    return models if stored is None else models[:1]
 
 
-def _read_exactly(what: str, model: type[BaseModel], document: Any) -> BaseModel:
+def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> Any:
+    """Prepare a parsed body for `Client.signal`; refuse it if it is misspelt for every model."""
+    if not models:
+        # The shard reports the unknown event
+        return with_shortest_numbers(document) or document
+    typos = [typo_in_event(model, document) for model in models]
+    if all(typos):
+        raise invalid_input(f"event {name}: {typos[0]}")
+    return _read_exactly(f"event {name}", models[0], document)
+
+
+def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
+    if not has_exact_numbers(document):
+        return document
     read, run = encoded_reader(model), fresh_context().run
     try:
         return run(read, run(exact_input, model, document, read))

@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from raytx.orchestrator.admin.timeline import timeline
+from raytx.orchestrator.client.spelling import typo_in_event
 from raytx.orchestrator.console.pages import Site
 from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused
 from raytx.orchestrator.core.messages import FlowWait
@@ -160,7 +161,10 @@ def _send(
     """Return the HTTP status, and the errors by field; there are none if the event was stored."""
     form = request.state.form
     try:
-        body = read_model(event.model, _document(fields, form))
+        document = _document(fields, form)
+        if fields is None and (typo := typo_in_event(event.model, document)):
+            return 400, {WHOLE: redact(typo)}
+        body = read_model(event.model, document)
     except ValidationError as error:
         return 400, _errors_by_field(error, fields or [])
     except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator

@@ -24,6 +24,7 @@ from starlette.types import ASGIApp
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
 from raytx.orchestrator.client.json_forms import (
+    event_models,
     exact_event,
     exact_request,
     json_answer,
@@ -73,11 +74,7 @@ from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import describe, field_name, input_reader
-from raytx.orchestrator.values.json_documents import (
-    exact_input,
-    has_exact_numbers,
-    with_shortest_numbers,
-)
+from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
 from raytx.orchestrator.values.redaction import redact
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -312,14 +309,14 @@ class HttpApi:
     async def _signal(self, request: Request) -> Response:
         event, identity = request.path_params["event"], _identity_of(request, EVENT_PARAMETERS)
         item, wait_ms = item_of(request), round(wait_of(request, 0) * 1000)
-        body = await object_of(request)
+        app, body = self._client.deployment.app, await object_of(request)
         try:
-            if has_exact_numbers(body):
-                stored = await self._read_log(partial(_find, identity))
-                body = exact_event(self._client.deployment.app, event, body, stored)
+            models = event_models(app, event, None)
+            if len(models) > 1:
+                models = event_models(app, event, await self._read_log(partial(_find, identity)))
             transaction = await self._client.signal(
                 event,
-                body,
+                exact_event(event, models, body),
                 key=identity.get("key"),
                 transaction=identity.get("transaction"),
                 item=item,

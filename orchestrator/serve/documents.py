@@ -50,7 +50,7 @@ KEY_HEADER: Final = "Idempotency-Key"
 ENCODING_HEADER: Final = "Content-Encoding"
 DETAIL_CHARS_MAX: Final = 2_000
 _NAMED: Final = re.compile(r"([a-z_]+): ")
-_IN_MODEL: Final = re.compile(r"(?:event )?\w+: ([^\s:]+): ")
+_IN_MODEL: Final = re.compile(r'(?:event )?\w+: (?:unknown member "(.+)"|([^\s:]+)): ')
 _STATUS_OF: Final = {
     ErrorCode.INVALID_INPUT: HTTPStatus.UNPROCESSABLE_ENTITY,
     ErrorCode.INVALID_KEY: HTTPStatus.BAD_REQUEST,
@@ -224,7 +224,7 @@ def misfit(error: DefiniteError) -> DefiniteError:
     if error.code != ErrorCode.INVALID_INPUT:
         return error
     found = _IN_MODEL.match(error.message)
-    field = found[1] if found else "item" if error.message.startswith("item ") else ""
+    field = found[1] or found[2] if found else "item" if error.message.startswith("item ") else ""
     return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.code, error.message, field)
 
 

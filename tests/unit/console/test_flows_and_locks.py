@@ -8,6 +8,7 @@ from datetime import date
 from decimal import Decimal
 from typing import Any, Literal
 
+import msgspec
 import pytest
 from pydantic import BaseModel, ConfigDict, RootModel, SecretStr, create_model
 
@@ -206,6 +207,48 @@ def test_an_error_is_shown_at_its_field_and_other_values_stay(site, name, text, 
 def test_an_approval_is_never_assumed(site):
     assert " checked" not in read(site, f"/transactions/{SLEEPING}/events/approval")
     assert (send(site, SLEEPING, "approval", {}).status_code, site.link.signals) == (400, [])
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ('{"labels": [], "insurd": false}', '"insurd": write insured'),
+        ('{"lables": []}', '"lables": write labels'),
+        ('{"labels": [{}, {"traking": "1"}]}', '"labels.1.traking": write labels.1.tracking'),
+    ],
+)
+def test_a_misspelt_field_is_named_and_nothing_is_sent(site, body, error):
+    answer = send(site, SLEEPING, "packed", {}, body=body)
+    assert (answer.status_code, site.link.signals) == (400, [])
+    assert f"unknown member {error}" in text_of(answer.text)
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "/",
+        "/waiting",
+        "/parked",
+        "/transactions",
+        f"/transactions/{SLEEPING}/events/approval",
+        f"/acts/new?act=cancel&id={SLEEPING}",
+        f"/search?text={SLEEPING[:4]}",
+    ],
+)
+def test_without_a_business_key_the_idempotency_key_is_shown(tmp_path, address):
+    records = [
+        msgspec.structs.replace(one, key=f"cart {one.key} {HOSTILE}", business_key="")
+        if hasattr(one, "business_key")
+        else one
+        for one in market.flow_records()
+    ]
+    directory = DataDirectory(tmp_path / "data")
+    write_log(directory, records, services=market.app.by_service)
+    site = ConsoleSite(directory, Access(), market.PATH)
+    site.link.attach()
+    page = read(site, address)
+    assert "cart order-" in page
+    assert "<script>" not in page
 
 
 def test_a_nested_model_is_entered_as_json(site):

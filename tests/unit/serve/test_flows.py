@@ -99,6 +99,22 @@ async def test_each_bad_event_has_its_own_status(http: Any) -> None:
     assert await send(f"{BY_KEY}&item=a/b") == (410, "E_TOO_LATE", "")
 
 
+@pytest.mark.parametrize(
+    ("body", "field", "meant"),
+    [(YES | {"fees": "1.50"}, "fees", "fee"), ({"isAproved": True}, "isAproved", "isApproved")],
+)
+async def test_an_event_with_a_misspelt_field_is_not_sent(
+    http: Any, market: Market, body: Any, field: str, meant: str
+) -> None:
+    await http.post(PLACE, json={}, headers=KEY)
+    response = await http.post(BY_KEY, json=body)
+    assert refusal(response) == (422, "E_INVALID_INPUT", field)
+    assert response.json()["detail"] == f'event approval: unknown member "{field}": write {meant}'
+    assert not market.sent["signals"]
+    # A provider's webhook has more fields than the flow needs
+    assert (await http.post(BY_KEY, json=YES | {"livemode": False})).status_code == 202
+
+
 async def test_an_early_event_can_wait_for_its_transaction(http: Any, market: Market) -> None:
     early = asyncio.create_task(http.post(f"{BY_KEY}&wait=60", json=YES))
     while not market.sent["signals"]:
@@ -116,6 +132,7 @@ async def test_a_query_sees_the_commit(http: Any) -> None:
     ("url", "body", "expected"),
     [
         (BALANCE, {"account": 1}, (422, "E_INVALID_INPUT", "account")),
+        (BALANCE, {"Account": "bob"}, (422, "E_INVALID_INPUT", "Account")),
         (BALANCE, {"account": "secret"}, (422, "PRIVATE", "")),
         ("/v1/services/north/queries/total", {}, (404, "E_INVALID_INPUT", "")),
         ("/v1/services/west/queries/balance", {}, (404, "E_INVALID_INPUT", "")),

@@ -1,0 +1,143 @@
+"""Finds misspelt members in JSON that people write: inputs, events and the requests of queries.
+
+By default, pydantic ignores unknown members, so a misspelt optional field would silently keep its
+default. Unknown members that resemble no field stay ignored: a provider's webhook has many.
+"""
+
+import difflib
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cache
+from itertools import islice
+from typing import Any
+
+from pydantic import BaseModel, RootModel, ValidationError
+from pydantic.fields import FieldInfo
+
+from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.values.codec import encoded_reader, field_name
+
+# Names of at least this `difflib` ratio are taken for one name and its misspelling.
+_SIMILAR = 0.8
+# How many members of an object are searched for a misspelt name.
+_COMPARED_MAX = 1_000
+
+Location = Sequence[int | str]
+
+
+def check_names(what: str, model: type[BaseModel], data: dict[str, Any]) -> None:
+    """Refuse a misspelt top-level member, even if the model ignores unknown members."""
+    if model.model_config.get("extra") != "allow":
+        for name, meant in near_misses(model, data, _names(model) - data.keys()):
+            raise invalid_input(f"{what}: {correction([], name, meant)}")
+
+
+def typo_in_event(model: type[BaseModel], body: Any) -> str:
+    """Describe a misspelt member at any depth; "" if there is none.
+
+    An event cannot be corrected once it is sent, so every similar name counts as misspelt.
+    """
+    try:
+        value = fresh_context().run(encoded_reader(model), body)
+    except ValidationError as error:
+        return hint(error, body)
+    except Exception:  # noqa: BLE001 - from the app's validators; `Event.encode` reports it
+        return ""
+    return next(_dropped(value, body, []), "")
+
+
+def near_misses(
+    model: type[BaseModel], data: Iterable[str], among: Collection[str], ratio: float = 0.0
+) -> Iterator[tuple[str, str]]:
+    """Yield each member that the model lacks, with the name that was probably meant."""
+    for name in islice((name for name in data if name not in _names(model)), _COMPARED_MAX):
+        if meant := _near(name, among, ratio or _ratio_needed(model)):
+            yield name, meant
+
+
+def correction(path: Location, name: str, meant: str) -> str:
+    return f'unknown member "{field_name([*path, name])}": write {field_name([*path, meant])}'
+
+
+def hint(error: ValidationError, data: dict[str, Any]) -> str:
+    """Say what to write for a misspelt required member, or for a whole number written as 2.0."""
+    for problem in error.errors(include_url=False, include_input=False):
+        *path, name = problem["loc"] or ("",)
+        beside, value = _at(data, path), _at(data, [*path, name])
+        member = field_name(problem["loc"])
+        if problem["type"] == "int_type" and isinstance(value, float) and value.is_integer():
+            return f"{member}: expected a whole number, write {int(value)} instead of {value}"
+        if (
+            problem["type"] == "missing"
+            and isinstance(beside, dict)
+            and (near := _near(str(name), islice(beside, _COMPARED_MAX), _SIMILAR))
+        ):
+            return correction(path, near, str(name))
+    return ""
+
+
+def _at(value: Any, path: list[int | str]) -> Any:
+    for part in path:
+        try:
+            value = value[part]
+        except (KeyError, IndexError, TypeError):
+            return None
+    return value
+
+
+def _dropped(value: Any, given: Any, path: Location) -> Iterator[str]:
+    """Compare a validated value with its JSON, and describe the misspelt members that it lost."""
+    if isinstance(value, RootModel):
+        yield from _dropped(value.root, given, path)
+    elif isinstance(value, BaseModel) and isinstance(given, dict):
+        yield from _dropped_by_model(value, given, path)
+    elif isinstance(value, dict) and isinstance(given, dict):
+        for key, item in value.items():
+            yield from _dropped(item, given.get(str(key)), [*path, str(key)])
+    elif isinstance(value, list | tuple) and isinstance(given, list):
+        for index, (item, member) in enumerate(zip(value, given, strict=False)):
+            yield from _dropped(item, member, [*path, index])
+
+
+def _dropped_by_model(value: BaseModel, given: dict[str, Any], path: Location) -> Iterator[str]:
+    model, unset = type(value), []
+    for name, field in model.model_fields.items():
+        spellings = _spellings(name, field)
+        if written := next((one for one in spellings if one in given), None):
+            yield from _dropped(getattr(value, name), given[written], [*path, written])
+        elif name not in value.model_fields_set:
+            unset.append(spellings[0])
+    if model.model_config.get("extra") != "allow":
+        yield from (correction(path, *one) for one in near_misses(model, given, unset, _SIMILAR))
+
+
+@cache
+def _names(model: type[BaseModel]) -> set[str]:
+    return {one for name, field in model.model_fields.items() for one in _spellings(name, field)}
+
+
+def _spellings(name: str, field: FieldInfo) -> list[str]:
+    """Return the members that a field is read from, its aliases first."""
+    alias = field.validation_alias or field.alias
+    choices = getattr(alias, "choices", [alias])
+    return [*(str(getattr(one, "path", [one])[0]) for one in choices if one is not None), name]
+
+
+def _ratio_needed(model: type[BaseModel]) -> float:
+    """Return how similar an unknown name must be to count as misspelt.
+
+    A model that forbids unknown members refuses the name anyway. One that ignores them may have
+    been given it on purpose, so only letter case and punctuation may differ.
+    """
+    return _SIMILAR if model.model_config.get("extra") == "forbid" else 1.0
+
+
+def _near(name: str, among: Iterable[str], ratio: float) -> str:
+    """Return the name that was probably meant; "" where none is similar."""
+    plain = {_letters(one): one for one in among}
+    found = difflib.get_close_matches(_letters(name), plain, n=1, cutoff=ratio)
+    return plain[found[0]] if found else ""
+
+
+def _letters(name: str) -> str:
+    return "".join(filter(str.isalnum, name.casefold()))
