@@ -202,24 +202,28 @@ class Quarantine:
         """Acquit the suspects that have a final reply, or whose step has ended."""
         if not self._suspects:
             return
-        keys = []
+        marks = []
         for reply in replies:
             if reply is None or reply.status not in _FINAL or reply.code == ErrorCode.QUARANTINED:
                 continue
-            suspect = self._suspects.get(key := (reply.transaction, reply.step))
+            suspect = self._suspects.get((reply.transaction, reply.step))
             if suspect and (reply.status is Status.ACK or reply.kind == suspect.mark.kind):
-                keys.append(key)
-        self.acquit(keys)
+                marks.append(suspect.mark)
+        self.acquit(marks)
 
-    def acquit(self, keys: Iterable[Key]) -> None:
-        """Forget the crashes of these steps or queries."""
-        removed = [self._suspects.pop(key, None) for key in keys]
-        if any(removed):
+    def acquit(self, marks: Iterable[Mark]) -> None:
+        """Forget the crashes of the suspects whose latest crash has one of these marks."""
+        known = len(self._suspects)
+        for mark in marks:
+            suspect = self._suspects.get(key := (mark.transaction, mark.step))
+            if suspect is not None and suspect.mark == mark:
+                del self._suspects[key]
+        if len(self._suspects) < known:
             self._save()
 
-    def clear_marks(self) -> None:
-        """Blame no step for the exit of this process."""
-        for lane in Lane:
+    def clear_marks(self, lanes: Iterable[Lane] = Lane) -> None:
+        """Blame no step of these threads if the process exits now."""
+        for lane in lanes:
             self._marks.clear(lane)
 
     def _run_marked(

@@ -124,7 +124,7 @@ class QueryServer:
         until_s = time.perf_counter() + TURN_S
         for call in calls:
             if call.make_view is None:
-                self._answer_call(call, self._committed, until_s)
+                self._answer_call(call, self._committed(), until_s)
             else:
                 self._answer_snapshot(call, call.make_view)
             if time.perf_counter() >= until_s:
@@ -132,16 +132,33 @@ class QueryServer:
 
     def _answer_snapshot(self, call: _Call, make_view: Callable[[], View]) -> None:
         """A view does not outlive a batch, so its queries keep the writer longer than others."""
+        until_s = time.perf_counter() + QUERY_S_MAX
         try:
-            view = make_view()
+            state = self._state_of(make_view())
         except DefiniteError as error:
             if error.code == ErrorCode.STORE_REFUSED:
                 raise
             call.replies = refuse_all(call.queries, error.code, error.message)
         else:
-            self._answer_call(call, view.state, time.perf_counter() + QUERY_S_MAX)
+            self._answer_call(call, state, until_s)
 
-    def _answer_call(self, call: _Call, state: Callable[[], State], until_s: float) -> None:
+    def _state_of(self, view: View) -> State:
+        """Run a view's handlers before any query, which is not to blame if they hang or crash."""
+        state = self._limit.run(partial(view.state, self._quarantine))
+        if self._quarantine is not None:
+            # The time limit may have interrupted a handler
+            self._quarantine.clear_marks([Lane.BATCHES])
+            self._quarantine.acquit(view.finished)
+        if state is None:
+            raise DefiniteError(
+                ErrorCode.OVERLOADED,
+                f"service {self._service!r} took too long to commit or roll back its "
+                f"{len(view.holds)} open steps for a snapshot: try again later, or use a plain "
+                "query",
+            )
+        return state
+
+    def _answer_call(self, call: _Call, state: State, until_s: float) -> None:
         for query in call.queries[len(call.replies) :]:
             reply = self._reply(query, state, is_full=call.bytes >= BATCH_BYTES_MAX)
             call.bytes += len(reply.answer)
@@ -166,9 +183,7 @@ class QueryServer:
         if self._calls:
             self._start_job()
 
-    def _reply(
-        self, query: QueryRequest, state: Callable[[], State], *, is_full: bool
-    ) -> QueryReply:
+    def _reply(self, query: QueryRequest, state: State, *, is_full: bool) -> QueryReply:
         if is_full:
             return QueryReply(query.number, code=ErrorCode.NOT_READY, message="the answer is full")
         if self._quarantine is None:
@@ -177,25 +192,20 @@ class QueryServer:
         if why := self._quarantine.refusal(mark):
             return QueryReply(query.number, code=ErrorCode.QUARANTINED, message=why)
         reply = self._quarantine.run(Lane.BATCHES, mark, self._ask_in_time, query, state)
-        self._quarantine.acquit([(mark.transaction, mark.step)])
+        self._quarantine.acquit([mark])
         return reply
 
-    def _ask_in_time(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
-        return self._limit.run(partial(self._ask, query, state)) or self._too_long(query, state)
+    def _ask_in_time(self, query: QueryRequest, state: State) -> QueryReply:
+        return self._limit.run(partial(self._ask, query, state)) or self._too_long(query)
 
-    def _ask(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
+    def _ask(self, query: QueryRequest, state: State) -> QueryReply:
         try:
             found = find_query(self._queries, self._service, query.query)
-            return QueryReply(query.number, found.reply(state(), query.request))
+            return QueryReply(query.number, found.reply(state, query.request))
         except DefiniteError as error:
             return QueryReply(query.number, code=error.code, message=error.message)
 
-    def _too_long(self, query: QueryRequest, state: Callable[[], State]) -> QueryReply:
-        try:
-            state()
-        except DefiniteError as error:
-            # The time went into the view of a snapshot, not into the query
-            return QueryReply(query.number, code=error.code, message=error.message)
+    def _too_long(self, query: QueryRequest) -> QueryReply:
         found = self._queries.get(query.query)
         where = location_of(found.run) if found else ""
         return QueryReply(

@@ -11,6 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.orchestrator.core.messages import Command, CommandBatch, Committing, Kind, Position
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -140,6 +141,8 @@ class Stamps:
 class View:
     """The state at one position, on a scratch copy; it is valid until the next batch.
 
+    `finished` has the marks of the handlers that `state` has run under a quarantine.
+
     Raises:
         DefiniteError: E_EXPIRED, take a new position; E_OVERLOADED.
     """
@@ -168,24 +171,14 @@ class View:
             store.scan_for_query,
         )
         self._scratch.writes.update(before.values)
-        self._holds = [] if locks is not None else self._open_holds(store, before)
-        self._failure: DefiniteError | None = None
+        self.holds = [] if locks is not None else self._open_holds(store, before)
+        self.finished: list[Mark] = []
         if locks is not None:
             self._apply_lock_rows(locks, before)
 
-    def state(self) -> State:
-        """Finish the holds, once, and return the state; raises `DefiniteError` if that fails."""
-        if self._holds:
-            holds, self._holds = self._holds, []
-            # It stays if the query's time limit interrupts the handlers
-            self._failure = DefiniteError(
-                ErrorCode.OVERLOADED,
-                f"service {self._service!r} took too long to commit or roll back its "
-                f"{len(holds)} open steps for a snapshot: try again later, or use a plain query",
-            )
-            self._failure = self._finish_holds(holds)
-        if self._failure is not None:
-            raise self._failure
+    def state(self, quarantine: Quarantine | None) -> State:
+        """Finish the holds and return the state; raises `DefiniteError` if a handler cannot."""
+        self._finish_holds(quarantine)
         return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
 
     def _open_holds(self, store: Store, before: Before) -> list[Row]:
@@ -214,37 +207,40 @@ class View:
             if decided is not None and decided.execution == lock.execution:
                 self._scratch.writes.update(lock.writes)
 
-    def _finish_holds(self, holds: list[Row]) -> DefiniteError | None:
-        """Roll back newest first, then commit oldest first; returns the first failure."""
-        commits = [(Kind.COMMIT, row) for row in holds if self._commits(row)]
-        rollbacks = [(Kind.ROLLBACK, row) for row in reversed(holds) if not self._commits(row)]
+    def _finish_holds(self, quarantine: Quarantine | None) -> None:
+        """Roll back newest first, then commit oldest first."""
+        commits = [(Kind.COMMIT, row) for row in self.holds if self._commits(row)]
+        rollbacks = [(Kind.ROLLBACK, row) for row in reversed(self.holds) if not self._commits(row)]
         new_context = context_maker()
         for kind, row in rollbacks + commits:
-            try:
-                new_context().run(self._finish, kind, row)
-            except BaseException as error:
-                if not is_app_error(error):
-                    raise
-                return DefiniteError(
-                    ErrorCode.SERVICE_ERROR,
-                    f"{kind.name.lower()}_{row.operation} failed on the open step {row.step!r} of "
-                    f"{row.transaction}, which a snapshot has to finish: {describe_failure(error)}",
-                )
-        return None
+            command = Command(row.transaction, row.step, kind, 0, 0, row.operation)
+            if quarantine is None:
+                new_context().run(self._finish, command, row)
+                continue
+            mark = mark_of(command)
+            if why := quarantine.refusal(mark):
+                problem = f"a snapshot has to finish an open step of {row.transaction}, but {why}"
+                raise DefiniteError(ErrorCode.QUARANTINED, problem)
+            new_context().run(quarantine.run, Lane.BATCHES, mark, self._finish, command, row)
+            self.finished.append(mark)
 
     def _commits(self, row: Row) -> bool:
         decided: Committing | None = self._committing.get(row.transaction)
         return decided is not None and (decided.commits is None or row.step in decided.commits)
 
-    def _finish(self, kind: Kind, row: Row) -> None:
-        operation = self._operations.get(row.operation)
-        if operation is None or not operation.prepares:
-            raise LookupError("the service no longer has this operation: deploy one that has")
-        state = OperationState(self._scratch)
-        operation.finish(
-            Command(row.transaction, row.step, kind, 0, 0, row.operation),
-            state,
-            operation.read_stored_request(row.request),
-            operation.read_result(row.result),
-        )
+    def _finish(self, command: Command, row: Row) -> None:
+        operation, state = self._operations.get(row.operation), OperationState(self._scratch)
+        try:
+            if operation is None or not operation.prepares:
+                raise LookupError("the service no longer has this operation: deploy one that has")  # noqa: TRY301 - reported like a handler's error
+            request = operation.read_stored_request(row.request)
+            operation.finish(command, state, request, operation.read_result(row.result))
+        except BaseException as error:
+            if not is_app_error(error):
+                raise
+            raise DefiniteError(
+                ErrorCode.SERVICE_ERROR,
+                f"{command.kind.name.lower()}_{row.operation} failed on the open step {row.step!r} "
+                f"of {row.transaction}, which a snapshot has to finish: {describe_failure(error)}",
+            ) from None
         state.merge()

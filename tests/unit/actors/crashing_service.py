@@ -20,6 +20,8 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.orchestrator.core.messages import (
     Command,
     CommandBatch,
+    Committing,
+    Position,
     QueryBatch,
     QueryReplyBatch,
     QueryRequest,
@@ -41,6 +43,8 @@ class Life(msgspec.Struct):
     run: str = "first"
     is_fixed: bool = False
     settings: dict = {}
+    # Makes the queries a snapshot, at whose position these transactions are committing
+    committing: list[str] | None = None
 
 
 class Job(BaseModel):
@@ -120,6 +124,9 @@ class Owner:
     async def ask(self, _):
         return []
 
+    async def position(self):
+        return Position(0, "", [])
+
 
 async def live(life):
     """Returns the status and code of the reply to each command, and the code of each query."""
@@ -136,8 +143,13 @@ async def live(life):
             if reply.status is not Status.WORKING:
                 replies[reply.transaction] = f"{reply.status.name} {reply.code}".strip()
     queries = [QueryRequest(0, "look", encode_plain(one)) for one in life.queries]
+    position = None
+    if life.committing is not None:
+        position = Position(0, "", list(map(Committing, life.committing)))
+        # Only a service without external calls takes part in snapshots
+        actor._runner.why_no_snapshots = lambda: ""
     answers = msgspec.msgpack.decode(
-        await actor.query(encode(QueryBatch(1, queries))), type=QueryReplyBatch
+        await actor.query(encode(QueryBatch(1, queries, position))), type=QueryReplyBatch
     )
     found = [replies[command.transaction] for command in life.commands]
     os.write(1, msgspec.json.encode(found + [one.code for one in answers.replies]) + b"\n")

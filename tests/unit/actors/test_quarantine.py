@@ -116,6 +116,36 @@ def test_a_query_is_refused_for_that_request_until_the_next_run(lives):
     assert lives.one(queries=queries, run="second", is_fixed=True) == ["", ""]
 
 
+def test_a_snapshot_does_not_run_a_quarantined_step(lives):
+    quarantine_a_commit(lives)
+    snapshot = {"queries": [{}], "committing": [message(C, 1).transaction]}
+    assert lives.one(**snapshot) == ["E_QUARANTINED"]
+    assert lives.one(queries=[{}]) == [""]
+    assert lives.one(**snapshot, run="second", is_fixed=True) == [""]
+
+
+def test_a_crash_in_a_snapshot_counts_against_the_step_and_not_the_query(lives):
+    assert lives.one(message(P, 1, at="rollback")) == ["YES"]
+    assert lives.until_answered(queries=[{}], committing=[]) == (CRASHES_MAX, ["E_QUARANTINED"])
+    assert lives.one(queries=[{"how": "another request"}], committing=[]) == ["E_QUARANTINED"]
+    assert lives.one(queries=[{}]) == [""]
+    assert lives.one(message(C, 1), queries=[{}], committing=[]) == ["ACK", ""]
+
+
+def test_a_snapshot_that_succeeds_resets_the_count_of_its_crashes(lives):
+    assert lives.one(message(P, 1, at="rollback")) == ["YES"]
+    for _ in range(CRASHES_MAX):
+        assert lives.one(queries=[{}], committing=[]) is None
+        assert lives.one(queries=[{}], committing=[], is_fixed=True) == [""]
+
+
+def test_a_query_that_crashes_in_a_snapshot_is_not_blamed_on_a_step(lives):
+    assert lives.one(message(P, 1)) == ["YES"]
+    queries = [{}, {"at": "query"}]
+    assert lives.until_answered(queries=queries, committing=[])[1] == ["", "E_QUARANTINED"]
+    assert lives.one(message(R, 1)) == ["ACK"]
+
+
 def test_a_retry_costs_one_crash_or_ends_the_step(lives):
     quarantine_a_commit(lives)
     retry = replace(message(C, 1), attempt=7, retried=True)
