@@ -1,13 +1,13 @@
 """The shop beside sleeping flows, each of which holds stock and money until it is approved.
 
-Two data locations last for the whole comparison, and one of them gets the sleepers. Every measured
-run restarts one of them, warms it up and loads it. So the actors of both sides have the same past,
-and their memory includes nothing that the allocator has kept from placing the sleepers. The run
-that places them reports that separately, as `rss_growth`.
+Two data locations last for the whole comparison. One of them gets the sleepers, and the other as
+many ordinary orders, which fill the same bounded caches. The runs that place them report each
+actor's memory afterwards, and its `rss_growth`. Every measured run then restarts one location,
+warms it up and loads it.
 
 After a start, services ask about their holds once, in the background. The measured load runs during
 those inquiries, which is the worst case. `orders_per_s_growth` of the placing run compares a load
-after its inquiries with one before the sleepers.
+after its inquiries with one before placing.
 """
 
 import time
@@ -52,14 +52,14 @@ def run(plan: Plan) -> Measured:
         measured = _load(client, plan)
         measured.figures["start_s"] = start_s
         if plan.scenario is Scenario.FALL_ASLEEP:
-            measured.figures = _fall_asleep(client, plan, measured) if plan.sleepers else {}
+            measured.figures = _place(client, plan, measured)
     if (asleep := _count(place)[0]) != plan.sleepers:
         mark_invalid(measured, f"{asleep} flows are asleep instead of {plan.sleepers}")
     return measured
 
 
 def _load(client: Client, plan: Plan) -> Measured:
-    workload = orders.workload_of(plan)
+    workload = orders.workload_of(replace(plan, further=0))
     orders.warm_up(client, workload, plan)
     _, measured = metered(client, partial(orders.measure, client, workload, plan), ["inquiries"])
     inspection.check_outcomes(measured, plan.orders)
@@ -69,17 +69,21 @@ def _load(client: Client, plan: Plan) -> Measured:
     return measured
 
 
-def _fall_asleep(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
-    seeding = replace(plan, orders=plan.sleepers, warm_up=0)
+def _place(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
+    """Place the plan's sleepers, or else its `further` orders, and then load the shop again."""
+    count = plan.sleepers or plan.further
+    seeding = replace(plan, orders=count, warm_up=0, further=0)
     workload = orders.workload_of(seeding)
     orders.warm_up(client, workload, seeding)
 
     def submit(number: int) -> Any:
         work = workload.work(number)
+        if not plan.sleepers:
+            return client.submit(work.saga, work.input, key=work.key)
         return client.submit(work.saga, work.input | {"review_ms": WEEK_MS}, key=work.key).waiting()
 
     began_s = time.perf_counter()
-    _request_all(submit, range(plan.sleepers), plan.concurrency)
+    _request_all(submit, range(count), plan.concurrency)
     placed_s = time.perf_counter() - began_s
     _wait_until(lambda: not _holds_tracked(client))
     after = _load(client, plan)
@@ -87,8 +91,9 @@ def _fall_asleep(client: Client, plan: Plan, before: Measured) -> dict[str, floa
         mark_invalid(before, "; ".join(after.notes))
     rss = [name for name in before.figures if name.startswith("rss_mb.")]
     return {
-        "placed_per_s": plan.sleepers / placed_s,
+        "placed_per_s": count / placed_s,
         "orders_per_s_growth": after.orders_per_s / before.orders_per_s,
+        **{name: after.figures[name] for name in rss},
         **{n.replace("_mb", "_growth"): after.figures[n] / before.figures[n] for n in rss},
     }
 
