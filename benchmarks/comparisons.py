@@ -88,9 +88,9 @@ def steps(plan: Plan) -> Comparison:
 
 
 def sleepers(plan: Plan, count: int, without: str, with_them: str) -> Comparison:
-    """Compare loads on two data locations, one of which gets sleepers first."""
+    """Compare loads on two data locations, which first get sleepers and ordinary orders."""
     plans = {
-        "no sleepers": replace(plan, history=without),
+        "no sleepers": replace(plan, history=without, further=count),
         f"{count:,} sleepers": replace(plan, history=with_them, sleepers=count),
     }
 
