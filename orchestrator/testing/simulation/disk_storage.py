@@ -19,7 +19,8 @@ from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteS
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
-from raytx.orchestrator.testing.disk.simulated_disk import Operation, SimulatedDisk
+from raytx.orchestrator.testing.disk.device import Operation
+from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from raytx.orchestrator.testing.simulation.storage import InitialState, SqlStores, Stores
 from raytx.orchestrator.testing.simulation.world import Crashed, World
 
