@@ -14,17 +14,25 @@ All random choices follow from the seed, and no time passes.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import random
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Final, Literal, NamedTuple, Protocol, Self
+from typing import Final, Literal, NamedTuple, Protocol, Self, cast
 
 from raytx.orchestrator.testing.simulation.world import Crashed
 
 Operation = Literal["write", "sync", "truncate", "create", "rename", "remove", "sync_directory"]
+SECTOR: Final = 512
+# Share of the surviving unsynced writes that are cut after a loss of power.
+_TORN_SHARE: Final = 0.3
+# A path, and the file that it names from now on
+_Name = tuple[str, "Inode | None"]
 
 
 class Resource(Protocol):
@@ -44,6 +52,7 @@ class Device:
         on_point: called with path and operation before each change; it may call `power_loss` or
             `process_kill`, which raises `Crashed` in the running code.
         capacity: bytes; may be changed at any time.
+        used: bytes.
         error_when_full: an errno: ENOSPC, or EDQUOT where the capacity is a quota.
         crashes: how often each kind of crash has happened, by name.
         shared_memory: a real directory for the memory that SQLite's connections share; `reader`
@@ -55,41 +64,32 @@ class Device:
         self.on_point: Callable[[str, Operation], None] | None = None
         self.capacity = capacity
         self.error_when_full = errno.ENOSPC
-        self.crashes: dict[str, int] = {}
-        self.connections: list[Resource] = []
+        self.crashes: Counter[str] = Counter()
+        self.resources: list[Resource] = []
         self.shared_memory: Path | None = None
         self._random = random.Random(f"disk/{seed}")
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
         # Each element is one change; a rename changes two names.
-        self._unsynced_names: list[tuple[tuple[str, Inode | None], ...]] = []
-        self._handles: list[Handle] = []
+        self._unsynced_names: list[tuple[_Name, ...]] = []
         self._faults: dict[str, list[_Fault]] = {}
         self._last_killed: Callable[[str], bool] | None = None
-        self._used = 0
+        self.used = 0
         self._number = 0
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}(seed={self.seed!r}, files={len(self._names)}, bytes={self._used})"
-
-    @property
-    def used(self) -> int:
-        """Bytes in use."""
-        return self._used
 
     def fork(self, seed: int | str) -> Self:
         """Return another disk with the present contents, all of them durable; cheap."""
-        other = type(self)(seed, capacity=self.capacity)
+        other: Device = type(self)(seed, capacity=self.capacity)
         for path, inode in self._names.items():
             copy = Inode(bytes(inode.cached))
             copy.reserved = inode.reserved
             other._names[path] = other._durable_names[path] = copy
-        other._used = self._used
-        return other
+        other.used = self.used
+        return cast("Self", other)
 
     def power_loss(self) -> None:
         """Kill every process, and lose any part of the unsynced data."""
-        self._count("power_loss")
+        self.crashes["power_loss"] += 1
         self._kill(lambda _: True, other_process=True)
         share = self._random.choice((0.0, 0.25, 0.5, 0.75, 1.0))
         for named in self._unsynced_names:
@@ -99,11 +99,11 @@ class Device:
         for inode in dict.fromkeys((*self._names.values(), *self._durable_names.values())):
             inode.lose_unsynced(self._random, share)
         self._names = dict(self._durable_names)
-        self._used = sum(inode.size for inode in self._names.values())
+        self.used = sum(inode.size for inode in self._names.values())
 
     def process_kill(self, database: Path) -> None:
         """Kill the process that owns a database; its writes stay in the page cache."""
-        self._count("process_kill")
+        self.crashes["process_kill"] += 1
         self._kill(lambda path: _belongs(path, str(database)), other_process=False)
 
     def drop_clean_pages(self) -> None:
@@ -139,8 +139,12 @@ class Device:
         self._faults.clear()
 
     def find(self, path: str) -> Inode | None:
-        """Return the file of that name."""
         return self._names.get(path)
+
+    def existing(self, path: str) -> Inode:
+        if path not in self._names:
+            raise _os_error(errno.ENOENT, path)
+        return self._names[path]
 
     def contents(self) -> dict[str, bytes]:
         """Return the contents of every file, by path."""
@@ -150,44 +154,28 @@ class Device:
         """Replace a file durably, as somebody who tampers with it would."""
         self._names[path] = self._durable_names[path] = Inode(content)
         self._unsynced_names = [named for named in self._unsynced_names if path not in dict(named)]
-        self._used = sum(inode.size for inode in self._names.values())
+        self.used = sum(inode.size for inode in self._names.values())
 
     def copy_of(self, paths: Iterable[str]) -> Device:
         """Return a disk with the present contents of some files."""
         other = Device()
-        for path in paths:
-            inode = self._names.get(path)
-            if inode is not None:
-                other.store(path, bytes(inode.cached))
+        for path in self._names.keys() & paths:
+            other.store(path, bytes(self._names[path].cached))
         return other
 
     def open(self, path: str, *, create: bool = False, other_process: bool = False) -> Handle:
-        """Open a file.
-
-        Args:
-            path: of the file.
-            create: whether to create it if it does not exist.
-            other_process: whether another process than the database's owner opens it.
-
-        Raises:
-            OSError: it does not exist, or cannot be created.
-        """
-        inode = self._names.get(path)
-        if create:
-            if inode is None:
-                inode = Inode()
-                self._change_names("create", path, (path, inode))
-        elif inode is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        handle = Handle(path, inode or Inode(), other_process=other_process)
-        self._handles.append(handle)
+        """Open a file as the owner of its database, or as another process."""
+        if create and path not in self._names:
+            self._change_names("create", path, (path, Inode()))
+        handle = Handle(path, self.existing(path), other_process)
+        self.resources.append(handle)
         return handle
 
-    def close(self, handle: Handle) -> None:
-        """Close a file."""
-        handle.alive = False
-        if handle in self._handles:
-            self._handles.remove(handle)
+    def close(self, resource: Resource) -> None:
+        """Close a file or release a lock."""
+        resource.kill()
+        if resource in self.resources:
+            self.resources.remove(resource)
 
     def write(self, handle: Handle, data: bytes, offset: int) -> None:
         """Write to the page cache."""
@@ -213,14 +201,11 @@ class Device:
             return
         share = {True: 1.0, False: 0.0, None: self._random.random()}[fault.applied]
         inode.sync_part(self._random, share)
-        raise OSError(fault.error, os.strerror(fault.error), handle.path)
+        raise _os_error(fault.error, handle.path)
 
     def rename(self, source: str, target: str) -> None:
         """Rename a file, replacing any other of that name."""
-        inode = self._names.get(source)
-        if inode is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
-        self._change_names("rename", target, (target, inode), (source, None))
+        self._change_names("rename", target, (target, self.existing(source)), (source, None))
 
     def remove(self, path: str) -> None:
         """Remove a file, if it exists."""
@@ -229,26 +214,21 @@ class Device:
 
     def sync_directory(self, directory: str) -> None:
         """Make the names in a directory durable."""
-        self._point_at(directory, "sync_directory")
-        fault = self._due("sync_directory", directory)
-        if fault is not None and not fault.applied:
-            raise OSError(fault.error, os.strerror(fault.error), directory)
-        kept = []
-        for named in self._unsynced_names:
-            if any(path.rpartition("/")[0] == directory for path, _ in named):
-                _set_names(self._durable_names, named)
-            else:
-                kept.append(named)
-        self._unsynced_names = kept
-        if fault is not None:
-            raise OSError(fault.error, os.strerror(fault.error), directory)
+        with self._name_operation("sync_directory", directory):
+            kept = []
+            for named in self._unsynced_names:
+                if any(path.rpartition("/")[0] == directory for path, _ in named):
+                    _set_names(self._durable_names, named)
+                else:
+                    kept.append(named)
+            self._unsynced_names = kept
 
     def lock(self, path: str) -> Handle:
         """Take a lock; the process that held it is killed, as the production lock does."""
-        if any(handle.path == path for handle in self._handles):
+        if any(handle.path == path for handle in self.resources):
             self.process_kill(Path(path.removesuffix(".lock")))
         handle = Handle(path, Inode())
-        self._handles.append(handle)
+        self.resources.append(handle)
         return handle
 
     def number(self) -> int:
@@ -259,7 +239,9 @@ class Device:
     def _change(self, handle: Handle, operation: Operation, change: Change, size: int) -> None:
         self._point(handle, operation)
         fault = self._due(operation, handle.path) if self._faults else None
-        if fault is None or self._draws(fault):
+        if fault is None or (
+            self._random.getrandbits(1) if fault.applied is None else fault.applied
+        ):
             inode = handle.inode
             before = inode.size
             if size > before:
@@ -267,50 +249,46 @@ class Device:
             inode.change(change)
             if operation == "truncate":
                 inode.reserved = min(inode.reserved, size)
-                self._used -= max(before - inode.size, 0)
+                self.used -= max(before - inode.size, 0)
         if fault is not None:
-            raise OSError(fault.error, os.strerror(fault.error), handle.path)
+            raise _os_error(fault.error, handle.path)
 
-    def _change_names(
-        self, operation: Operation, at: str, *named: tuple[str, Inode | None]
-    ) -> None:
-        self._point_at(at, operation)
-        fault = self._due(operation, at)
-        if fault is not None and not fault.applied:
-            raise OSError(fault.error, os.strerror(fault.error), at)
-        _set_names(self._names, named)
-        self._unsynced_names.append(named)
-        self._used = sum(inode.size for inode in self._names.values())
-        if fault is not None:
-            raise OSError(fault.error, os.strerror(fault.error), at)
+    def _change_names(self, operation: Operation, at: str, *named: _Name) -> None:
+        with self._name_operation(operation, at):
+            _set_names(self._names, named)
+            self._unsynced_names.append(named)
+            self.used = sum(inode.size for inode in self._names.values())
 
-    def _take(self, grown: int) -> None:
-        if self.capacity is not None and self._used + grown > self.capacity:
-            self._count("disk_full")
-            raise OSError(self.error_when_full, os.strerror(self.error_when_full))
-        self._used += grown
+    @contextlib.contextmanager
+    def _name_operation(self, operation: Operation, path: str) -> Iterator[None]:
+        """Let the process crash before a change of names, or the change fail, applied or not.
 
-    def _point(self, handle: Handle, operation: Operation) -> None:
-        if handle.alive:
-            self._call(handle.path, operation)
-        if not handle.alive:
-            raise Crashed
-
-    def _point_at(self, path: str, operation: Operation) -> None:
-        """Pass a point where a name changes, and crash if the process was killed there.
-
-        Its process is the one that owns the file. For a directory that is unknown, so any process
+        The process is the one that owns the file. For a directory that is unknown, so any process
         that was killed counts.
         """
         self._last_killed = None
-        self._call(path, operation)
+        if self.on_point is not None:
+            self.on_point(path, operation)
         killed = self._last_killed
         if killed is not None and (operation == "sync_directory" or killed(path)):
             raise Crashed
+        fault = self._due(operation, path)
+        if fault is None or fault.applied:
+            yield
+        if fault is not None:
+            raise _os_error(fault.error, path)
 
-    def _call(self, path: str, operation: Operation) -> None:
-        if self.on_point is not None:
-            self.on_point(path, operation)
+    def _take(self, grown: int) -> None:
+        if self.capacity is not None and self.used + grown > self.capacity:
+            self.crashes["disk_full"] += 1
+            raise OSError(self.error_when_full, os.strerror(self.error_when_full))
+        self.used += grown
+
+    def _point(self, handle: Handle, operation: Operation) -> None:
+        if handle.alive and self.on_point is not None:
+            self.on_point(handle.path, operation)
+        if not handle.alive:
+            raise Crashed
 
     def _due(self, operation: Operation, path: str) -> _Fault | None:
         for fault in self._faults.get(operation, ()):
@@ -320,46 +298,34 @@ class Device:
                 fault.after -= 1
                 continue
             fault.times -= 1
-            self._count(f"{operation}_{errno.errorcode[fault.error]}")
+            self.crashes[f"{operation}_{errno.errorcode[fault.error]}"] += 1
             return fault
         return None
 
-    def _draws(self, fault: _Fault) -> bool:
-        return bool(self._random.getrandbits(1)) if fault.applied is None else fault.applied
-
     def _kill(self, chosen: Callable[[str], bool], *, other_process: bool) -> None:
         self._last_killed = chosen
-        for handle in [
-            one for one in self._handles if chosen(one.path) and other_process >= one.other_process
-        ]:
-            handle.alive = False
-            self._handles.remove(handle)
-        for connection in [
-            one
-            for one in self.connections
-            if chosen(one.path) and other_process >= one.other_process
-        ]:
-            self.connections.remove(connection)
-            connection.kill()
-
-    def _count(self, what: str) -> None:
-        self.crashes[what] = self.crashes.get(what, 0) + 1
+        # Files first, so that a connection writes nothing when it closes
+        for one in sorted(self.resources, key=lambda one: not isinstance(one, Handle)):
+            if chosen(one.path) and other_process >= one.other_process:
+                self.close(one)
 
 
+@dataclass(slots=True)
 class _Fault:
-    """A failure that was requested and is still to happen."""
+    """A requested failure; see `Device.fail`."""
 
-    def __init__(self, error: int, path: str, after: int, times: int, applied: bool | None) -> None:  # noqa: FBT001
-        self.error, self.path, self.after, self.times, self.applied = (
-            error,
-            path,
-            after,
-            times,
-            applied,
-        )
+    error: int
+    path: str
+    after: int
+    times: int
+    applied: bool | None
 
 
-def _set_names(names: dict[str, Inode], named: tuple[tuple[str, Inode | None], ...]) -> None:
+def _os_error(code: int, path: str) -> OSError:
+    return OSError(code, os.strerror(code), path)
+
+
+def _set_names(names: dict[str, Inode], named: tuple[_Name, ...]) -> None:
     for path, inode in named:
         if inode is None:
             names.pop(path, None)
@@ -370,11 +336,6 @@ def _set_names(names: dict[str, Inode], named: tuple[tuple[str, Inode | None], .
 def _belongs(path: str, database: str) -> bool:
     """Return whether a file belongs to a database: itself, its write-ahead log, lock and others."""
     return path == database or path.startswith((f"{database}-", f"{database}."))
-
-
-SECTOR: Final = 512
-# Share of the surviving unsynced writes that are cut after a loss of power.
-_TORN_SHARE: Final = 0.3
 
 
 class Change(NamedTuple):
@@ -419,8 +380,7 @@ class Inode:
 
     def drop_clean(self) -> None:
         """Drop the clean pages from the page cache, so that they are read from the disk again."""
-        content = self.durable
-        self.cached = bytes(content)
+        self.cached = bytes(self.durable)
         for change in self.unsynced:
             self.cached = applied(self.cached, change)
 
@@ -440,24 +400,25 @@ class Inode:
         self.cached = bytes(self.durable)
 
 
+@dataclass(slots=True, eq=False)
 class Handle:
     """An open file of a process, or its lock."""
 
-    __slots__ = ("alive", "inode", "other_process", "path")
+    path: str
+    inode: Inode
+    other_process: bool = False
+    alive: bool = True
 
-    def __init__(self, path: str, inode: Inode, *, other_process: bool = False) -> None:
-        self.path, self.inode, self.other_process = path, inode, other_process
-        self.alive = True
+    def kill(self) -> None:
+        self.alive = False
 
 
 def applied(content: bytes | bytearray, change: Change) -> bytearray:
     """Return the content after a change; a bytearray is changed in place."""
     changed = content if isinstance(content, bytearray) else bytearray(content)
+    changed.extend(bytes(max(change.offset - len(changed), 0)))
     if change.data is None:
         del changed[change.offset :]
-        changed.extend(bytes(change.offset - len(changed)))
-        return changed
-    if len(changed) < change.offset:
-        changed.extend(bytes(change.offset - len(changed)))
-    changed[change.offset : change.offset + len(change.data)] = change.data
+    else:
+        changed[change.offset : change.offset + len(change.data)] = change.data
     return changed

@@ -9,12 +9,13 @@ The salts of the write-ahead log come from SQLite's own generator. Its bytes the
 between runs, but the results do not.
 """
 
+# ruff: noqa: ARG002, N802 - the port and SQLite prescribe names and arguments
+
 from __future__ import annotations
 
 import contextlib
 import errno
 import itertools
-import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -24,6 +25,7 @@ from typing import Any, Final, Literal, cast
 import apsw
 
 from raytx.orchestrator.storage.sqlite.disk import (
+    STATEMENTS_MAX,
     WAL_PAGES,
     Connection,
     DataFile,
@@ -34,13 +36,12 @@ from raytx.orchestrator.testing.disk.device import Device, Handle
 from raytx.orchestrator.testing.simulation.world import Crashed
 
 _NAME: Final = "raytx-simulated"
-_STATEMENTS_MAX: Final = 256
-_DISKS: weakref.WeakValueDictionary[str, Device] = weakref.WeakValueDictionary()
 _numbers = itertools.count(1)
+_DISKS: weakref.WeakValueDictionary[str, Device] = weakref.WeakValueDictionary()
 # The messages of Python's own `sqlite3`.
-_TEXTS: Final = {
-    apsw.SQLITE_CANTOPEN: "unable to open database file",
-    apsw.SQLITE_FULL: "database or disk is full",
+_ERRORS: Final = {
+    apsw.SQLITE_CANTOPEN: (apsw.CantOpenError, "unable to open database file"),
+    apsw.SQLITE_FULL: (apsw.FullError, "database or disk is full"),
 }
 # Part of a file's name where another process than the database's owner opens it.
 _OTHER_PROCESS: Final = "-other"
@@ -64,7 +65,7 @@ class SimulatedFiles:
             return open_connection(self._disk, str(path))
         return open_connection(self._disk.copy_of((str(path), f"{path}-wal")), str(path))
 
-    def abandon(self, connection: Connection, path: Path) -> None:  # noqa: ARG002 - the port
+    def abandon(self, connection: Connection, path: Path) -> None:
         cast("SimulatedConnection", connection).keep_log()
         connection.close()
 
@@ -75,28 +76,25 @@ class SimulatedFiles:
         return _SimulatedFile(self._disk, handle)
 
     def lock(self, path: Path) -> Lock:
-        return _SimulatedLock(self._disk, self._disk.lock(str(path)))
+        return _SimulatedFile(self._disk, self._disk.lock(str(path)))
 
     def identity(self, path: Path) -> int:
         inode = self._disk.find(str(path))
         return 0 if inode is None else id(inode)
 
     def size(self, path: Path) -> int:
-        inode = self._disk.find(str(path))
-        if inode is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
-        return inode.size
+        return self._disk.existing(str(path)).size
 
-    def free_bytes(self, path: Path) -> int:  # noqa: ARG002 - the port
+    def free_bytes(self, path: Path) -> int:
         return sys.maxsize if self._disk.capacity is None else self._disk.capacity - self._disk.used
 
     def make_directory(self, path: Path) -> None:
         """See `Files`; directories are always there."""
 
-    def network(self, path: Path) -> str:  # noqa: ARG002 - the port
+    def network(self, path: Path) -> str:
         return ""
 
-    def held_elsewhere(self, path: Path) -> str:  # noqa: ARG002 - the port
+    def held_elsewhere(self, path: Path) -> str:
         return ""
 
     def sync_directory(self, path: Path) -> None:
@@ -114,6 +112,8 @@ class SimulatedFiles:
 
 
 class _SimulatedFile:
+    """A `DataFile`, or a `Lock`."""
+
     def __init__(self, disk: Device, handle: Handle) -> None:
         self._disk, self._handle = disk, handle
 
@@ -134,21 +134,10 @@ class _SimulatedFile:
     def close(self) -> None:
         self._disk.close(self._handle)
 
-
-class _SimulatedLock:
-    def __init__(self, disk: Device, handle: Handle) -> None:
-        self._disk, self._handle = disk, handle
-
-    def release(self) -> None:
-        self._disk.close(self._handle)
+    release = close
 
 
 def open_connection(disk: Device, path: str, *, other_process: bool = False) -> Connection:
-    """Connect to a database on a simulated disk.
-
-    Raises:
-        sqlite3.OperationalError: the database does not exist.
-    """
     # It has the methods that the product uses.
     return cast("Connection", SimulatedConnection(disk, path, other_process=other_process))
 
@@ -164,13 +153,10 @@ class SimulatedConnection:
         name = f"/{_name_of(disk)}{_OTHER_PROCESS if other_process else ''}{path}"
         self._connection = self._call(
             lambda: apsw.Connection(
-                name,
-                vfs=_vfs(),
-                flags=apsw.SQLITE_OPEN_READWRITE,
-                statementcachesize=_STATEMENTS_MAX,
+                name, vfs=_NAME, flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=STATEMENTS_MAX
             )
         )
-        disk.connections.append(self)
+        disk.resources.append(self)
         if disk.shared_memory is None:
             self.execute("PRAGMA locking_mode = EXCLUSIVE")
         self.execute("PRAGMA wal_autocheckpoint = 0")
@@ -192,8 +178,7 @@ class SimulatedConnection:
             self._call(lambda: self._connection.executemany(sql, parameters).fetchall())
         )
 
-    def executescript(self, sql: str) -> SimulatedCursor:
-        return self.execute(sql)
+    executescript = execute
 
     def close(self) -> None:
         """Close the connection; a dead process writes nothing more."""
@@ -201,8 +186,8 @@ class SimulatedConnection:
         # The disk must still know the connection: closing writes, and may kill the process.
         self._close()
         self._busy = False
-        if self in self._disk.connections:
-            self._disk.connections.remove(self)
+        if self in self._disk.resources:
+            self._disk.resources.remove(self)
         if alive and not self._alive:
             raise Crashed
 
@@ -232,7 +217,8 @@ class SimulatedConnection:
         try:
             return work()
         except apsw.Error as error:
-            raise _translated(error) from None
+            code = int(getattr(error, "extendedresult", 0) or apsw.SQLITE_ERROR)
+            raise sqlite_error(code, type(error).__name__, str(error)) from None
         except UnicodeDecodeError as error:
             # The file is damaged.
             raise sqlite_error(
@@ -246,10 +232,6 @@ class SimulatedConnection:
 
 
 class SimulatedCursor:
-    """The rows of a statement."""
-
-    __slots__ = ("_rows",)
-
     def __init__(self, rows: list[Any]) -> None:
         self._rows = iter(rows)
 
@@ -257,11 +239,7 @@ class SimulatedCursor:
         return self._rows
 
     def fetchone(self) -> Any:
-        """Return the next row; None after the last."""
         return next(self._rows, None)
-
-    def fetchmany(self, size: int = 1) -> list[Any]:
-        return list(itertools.islice(self._rows, size))
 
     def fetchall(self) -> list[Any]:
         return list(self._rows)
@@ -273,23 +251,21 @@ class _File:
     def __init__(self, disk: Device, handle: Handle, *, syncs_name: bool) -> None:
         self._disk, self._handle, self._syncs_name = disk, handle, syncs_name
 
-    # SQLite prescribes the names of these methods.
-    def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
-        _expect(self._handle.alive)
-        return bytes(self._handle.inode.cached[offset : offset + amount])
+    def xRead(self, amount: int, offset: int) -> bytes:
+        return bytes(self._contents()[offset : offset + amount])
 
-    def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
+    def xWrite(self, data: bytes, offset: int) -> None:
         # Faster than `_io`: a schedule has hundreds of writes.
         try:
             self._disk.write(self._handle, bytes(data), offset)
         except (Crashed, OSError) as error:
             raise _as_sqlite(error, apsw.SQLITE_IOERR_WRITE) from None
 
-    def xTruncate(self, size: int) -> None:  # noqa: N802
+    def xTruncate(self, size: int) -> None:
         with _io(apsw.SQLITE_IOERR_TRUNCATE):
             self._disk.truncate(self._handle, size)
 
-    def xSync(self, _flags: int) -> None:  # noqa: N802
+    def xSync(self, _flags: int) -> None:
         with _io(apsw.SQLITE_IOERR_FSYNC):
             self._disk.sync(self._handle)
         if self._syncs_name:
@@ -298,31 +274,36 @@ class _File:
                 self._disk.sync_directory(self._handle.path.rpartition("/")[0])
             self._syncs_name = False
 
-    def xFileSize(self) -> int:  # noqa: N802
-        _expect(self._handle.alive)
-        return len(self._handle.inode.cached)
+    def xFileSize(self) -> int:
+        return len(self._contents())
 
-    def xFileControl(self, _operation: int, _pointer: int) -> bool:  # noqa: N802
+    def xFileControl(self, _operation: int, _pointer: int) -> bool:
         return False
 
     # The owner's lock allows only one connection, so SQLite's locks have nothing to do.
-    def xLock(self, level: int) -> None:  # noqa: ARG002, N802
-        _expect(self._handle.alive)
+    def xLock(self, level: int) -> None:
+        self._contents()
 
-    def xUnlock(self, level: int) -> None:  # noqa: N802
+    def xUnlock(self, level: int) -> None:
         """Do nothing."""
 
-    def xCheckReservedLock(self) -> bool:  # noqa: N802
+    def xCheckReservedLock(self) -> bool:
         return False
 
-    def xSectorSize(self) -> int:  # noqa: N802
+    def xSectorSize(self) -> int:
         return 4096
 
-    def xDeviceCharacteristics(self) -> int:  # noqa: N802
+    def xDeviceCharacteristics(self) -> int:
         return int(apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE)
 
-    def xClose(self) -> None:  # noqa: N802
+    def xClose(self) -> None:
         self._disk.close(self._handle)
+
+    def _contents(self) -> bytes | bytearray:
+        """Return the cached contents, or fail if the process has been killed."""
+        if not self._handle.alive:
+            raise _io_error(apsw.SQLITE_IOERR)
+        return self._handle.inode.cached
 
 
 class _SharedFile(_File, apsw.VFSFile):
@@ -337,16 +318,11 @@ class _SharedFile(_File, apsw.VFSFile):
         place = disk.shared_memory / f"{_name_of(disk)}-{id(handle.inode):x}"
         apsw.VFSFile.__init__(self, "unix", str(place), [_SHARED_FLAGS, 0])
 
-    def xLock(self, level: int) -> None:  # noqa: N802
-        apsw.VFSFile.xLock(self, level)
+    xLock = apsw.VFSFile.xLock  # noqa: N815
+    xUnlock = apsw.VFSFile.xUnlock  # noqa: N815
+    xCheckReservedLock = apsw.VFSFile.xCheckReservedLock  # noqa: N815
 
-    def xUnlock(self, level: int) -> None:  # noqa: N802
-        apsw.VFSFile.xUnlock(self, level)
-
-    def xCheckReservedLock(self) -> bool:  # noqa: N802
-        return apsw.VFSFile.xCheckReservedLock(self)
-
-    def xClose(self) -> None:  # noqa: N802
+    def xClose(self) -> None:
         _File.xClose(self)
         apsw.VFSFile.xClose(self)
 
@@ -357,13 +333,13 @@ class _Vfs(apsw.VFS):
     def __init__(self) -> None:
         super().__init__(_NAME, base="")
 
-    def xFullPathname(self, name: str) -> str:  # noqa: N802
+    def xFullPathname(self, name: str) -> str:
         return name
 
-    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> Any:  # noqa: N802
+    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> Any:
         assert isinstance(name, (str, apsw.URIFilename)), "temporary files are kept in memory"
         text = name if isinstance(name, str) else name.filename()
-        disk, path = _place(text)
+        disk, path = _locate(text)
         create = bool(flags[0] & apsw.SQLITE_OPEN_CREATE)
         flags[1] = flags[0]
         with _io(apsw.SQLITE_CANTOPEN):
@@ -374,27 +350,20 @@ class _Vfs(apsw.VFS):
                 return _SharedFile(disk, handle)
             return _File(disk, handle, syncs_name=create and bool(flags[0] & _NEW_NAMES))
 
-    def xAccess(self, name: str, _flags: int) -> bool:  # noqa: N802
-        disk, path = _place(name)
+    def xAccess(self, name: str, _flags: int) -> bool:
+        disk, path = _locate(name)
         return disk.find(path) is not None
 
-    def xDelete(self, name: str, syncdir: bool) -> None:  # noqa: FBT001, N802
-        disk, path = _place(name)
+    def xDelete(self, name: str, syncdir: bool) -> None:  # noqa: FBT001
+        disk, path = _locate(name)
         with _io(apsw.SQLITE_IOERR_DELETE):
             disk.remove(path)
             if syncdir:
                 disk.sync_directory(path.rpartition("/")[0])
 
 
-def _vfs() -> str:
-    # A VFS is registered with SQLite once for each process.
-    global _registered  # noqa: PLW0603
-    if _registered is None:
-        _registered = _Vfs()
-    return _NAME
-
-
-_registered: _Vfs | None = None
+# Registered with SQLite for as long as this reference exists
+_VFS: Final = _Vfs()
 
 
 def _name_of(disk: Device) -> str:
@@ -406,7 +375,7 @@ def _name_of(disk: Device) -> str:
     return name
 
 
-def _place(name: str) -> tuple[Device, str]:
+def _locate(name: str) -> tuple[Device, str]:
     _, disk, path = name.split("/", 2)
     return _DISKS[disk.removesuffix(_OTHER_PROCESS)], f"/{path}"
 
@@ -419,34 +388,17 @@ def _io(code: int) -> Iterator[None]:
         raise _as_sqlite(error, code) from None
 
 
-def _as_sqlite(error: BaseException, code: int) -> apsw.Error:
+def _as_sqlite(error: Crashed | OSError, code: int) -> apsw.Error:
     """Translate an error of the disk as SQLite's own layer for Unix would."""
     if isinstance(error, Crashed):
         # `SimulatedConnection` then raises `Crashed`.
         return _io_error(apsw.SQLITE_IOERR)
-    if (
-        isinstance(error, OSError)
-        and error.errno == errno.ENOSPC
-        and code == apsw.SQLITE_IOERR_WRITE
-    ):
-        return _io_error(apsw.SQLITE_FULL)
-    return _io_error(code)
+    is_full = error.errno == errno.ENOSPC and code == apsw.SQLITE_IOERR_WRITE
+    return _io_error(apsw.SQLITE_FULL if is_full else code)
 
 
 def _io_error(code: int) -> apsw.Error:
-    kind: Any = {apsw.SQLITE_CANTOPEN: apsw.CantOpenError, apsw.SQLITE_FULL: apsw.FullError}.get(
-        code, apsw.IOError
-    )
-    error = kind(_TEXTS.get(code, "disk I/O error"))
+    kind, text = _ERRORS.get(code, (apsw.IOError, "disk I/O error"))
+    error = kind(text)
     error.extendedresult = code
-    return cast("apsw.Error", error)
-
-
-def _expect(alive: bool) -> None:  # noqa: FBT001
-    if not alive:
-        raise _io_error(apsw.SQLITE_IOERR)
-
-
-def _translated(error: apsw.Error) -> Exception:
-    code = int(getattr(error, "extendedresult", 0) or apsw.SQLITE_ERROR)
-    return sqlite_error(code, type(error).__name__, str(error))
+    return error
