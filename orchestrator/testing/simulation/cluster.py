@@ -6,12 +6,19 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
+from raytx.orchestrator.core.records import Decided, Parked
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.testing.contract.flows import await_advice
 from raytx.orchestrator.testing.simulation.client import SimulatedClient
 from raytx.orchestrator.testing.simulation.log import SimulatedLog
 from raytx.orchestrator.testing.simulation.process import Network, SimulatedProcess
 from raytx.orchestrator.testing.simulation.service import SimulatedService
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
+from raytx.orchestrator.testing.simulation.world import ViolationError
+
+# Errors that abort a flow unless it has waited
+_AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
 
 class SimulatedCluster(Network):
@@ -53,6 +60,19 @@ class SimulatedCluster(Network):
         log = self.log
         return log.contents if log is not None and log.serving else None
 
+    def app_errors(self) -> list[str]:
+        """Return the errors for which the log has parked steps and flows."""
+        held = self.stores.read_log().held().values()
+        return [describe_error(one) for stored in held for one in stored.parked if one.code]
+
+    def explained(self, failure: str) -> str:
+        """Put the app's own errors before a failure, which is usually just their consequence."""
+        return "\n".join([*dict.fromkeys(self.app_errors()), failure])
+
+    def verdict(self, error: ViolationError) -> tuple[str, str]:
+        """Return the broken guarantee and its text, with the cause if something did not end."""
+        return error.guarantee, self.explained(error.text) if error.guarantee == "L" else error.text
+
     def start_all(self) -> None:
         for role in (
             "log",
@@ -88,3 +108,12 @@ class SimulatedCluster(Network):
         if role.startswith("shard-"):
             return SimulatedShard(self, role, number)
         return SimulatedService(self, role, number)
+
+
+def describe_error(record: Decided | Parked) -> str:
+    text = f"{record.code}: {record.message}"
+    if record.code == ErrorCode.FLOW_FAILED:
+        text += await_advice(record.message)
+    if isinstance(record, Parked) and not record.step and record.code in _AFTER_A_WAIT:
+        text += "\nthe flow has already waited, so it is parked instead of aborted"
+    return text

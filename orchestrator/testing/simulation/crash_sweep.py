@@ -255,8 +255,7 @@ class Sweep:
             self._run(cluster, trial)
             follower.check_decision()
         except ViolationError as error:
-            text = cluster.explained(error.text) if error.guarantee == "L" else error.text
-            violation = (error.guarantee, text)
+            violation = cluster.verdict(error)
         cluster.stores.close()
         outcomes = [answer.outcome for answer in cluster.answers if answer.key == KEY]
         outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"

@@ -123,7 +123,7 @@ def run_schedule(
         with _limits(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS):
             _run(cluster, workload, seed)
     except ViolationError as error:
-        violation = (error.guarantee, error.text)
+        violation = cluster.verdict(error)
     cluster.stores.close()
     statuses = [answer.outcome.status for answer in cluster.answers]
     run = Run(

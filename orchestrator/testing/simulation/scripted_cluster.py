@@ -25,8 +25,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import ParticipantSpec
-from raytx.orchestrator.testing.contract.flows import await_advice
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster, describe_error
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.process import SimulatedProcess
 from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, SLICE_MS
@@ -95,19 +94,14 @@ class ScriptedCluster(SimulatedCluster):
 
         self.after(0, None, crash)
 
-    def explained(self, failure: str) -> str:
-        """Put the app's own errors before a failure, which is usually just their consequence."""
-        return "\n".join([*self.mistakes, failure])
+    def app_errors(self) -> list[str]:
+        """Also return the errors of flows and request builders whose transactions have ended."""
+        return [*self.mistakes, *super().app_errors()]
 
     def _note_mistakes(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, _ in records:
             if isinstance(record, Decided | Parked) and record.code in _MISTAKES:
-                text = f"{record.code}: {record.message}"
-                if record.code == ErrorCode.FLOW_FAILED:
-                    text += await_advice(record.message)
-                if isinstance(record, Parked) and not record.step:
-                    text += "\nthe flow has already waited, so it is parked instead of aborted"
-                self.mistakes.setdefault(text, len(self.trace))
+                self.mistakes.setdefault(describe_error(record), len(self.trace))
 
     def _advance_wall_clock(self) -> None:
         """Skip to the next wake or alarm, so that they all happen in their order."""

@@ -8,12 +8,12 @@ from datetime import timedelta
 
 import pytest
 
-from raytx import Tx
+from raytx import App, Saga, Service, State, Step, Tx
 from raytx.orchestrator.cli import prove
 from raytx.orchestrator.testing import run_all
 from raytx.orchestrator.testing.simulation import crash_sweep
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
-from raytx.testing import Simulator, Workload, given, sweep
+from raytx.testing import Options, Simulator, Workload, given, sweep
 from unit.testing import parcels
 from unit.testing.parcels import Parcel, Register, app_of, approval
 
@@ -63,6 +63,40 @@ def test_the_sweep_leads_with_the_error_of_a_parked_flow(monkeypatch) -> None:
     )
     _, text = sweep(workload, Simulator(workload).books).violation.violation
     assert text.startswith("E_FLOW_FAILED: this call was never awaited")
+
+
+def test_a_random_schedule_leads_with_the_error_of_a_parked_flow() -> None:
+    app = app_of(forgets_an_await_after_a_wait, Register(), events=[approval])
+    letter, text = Simulator(Workload(app, "send")).run(0, Options(signal=1.0)).violation
+    assert letter == "L"
+    assert text.startswith("E_FLOW_FAILED: this call was never awaited")
+    assert "so it is parked instead of aborted\nnot at rest" in text
+
+
+class Printer(Service):
+    name = "printer"
+
+    def prepare_label(self, state: State, request: Parcel) -> Parcel:
+        return request
+
+    def commit_label(self, state: State, request: Parcel, result: Parcel) -> None:
+        raise ValueError("the printer is on fire")
+
+    def rollback_label(self, state: State, request: Parcel, result: Parcel) -> None: ...
+
+
+def test_a_random_schedule_leads_with_the_error_of_a_parked_step() -> None:
+    step = Step(
+        name="label",
+        service="printer",
+        operation="label",
+        request=lambda context: context.input,
+        compensation="nothing",
+    )
+    saga = Saga(name="send", input=Parcel, steps=[step], example=lambda _: PARCEL)
+    app = App([Printer()], [saga])
+    _, text = Simulator(Workload(app, "send")).run(0, Options(attempts_max=1)).violation
+    assert "the printer is on fire" in text.partition("not at rest")[0]
 
 
 def test_a_difference_from_the_serial_run_names_its_likely_cause() -> None:
