@@ -23,15 +23,15 @@ class RaytxError(Exception):
 
 
 class DefiniteError(RaytxError):
-    """It did not happen: nothing was logged and nothing is held."""
+    """The request had no effect: nothing was logged and nothing is held."""
 
 
 class IndefiniteError(RaytxError):
-    """It may have happened: ask again with the same key or id."""
+    """The request may have taken effect: ask again with the same key or id."""
 
 
 class RefusedForNowError(DefiniteError):
-    """Nothing was begun: try again with the same key after `retry_after_ms`."""
+    """Nothing was started: try again with the same key after `retry_after_ms`."""
 
     def __init__(self, code: str, message: str, retry_after_ms: int) -> None:
         super().__init__(code, message)
@@ -52,7 +52,7 @@ class OverloadedError(RefusedForNowError):
 
 
 class MissingResultsError(KeyError):
-    """The transaction has committed, but none of its results is available."""
+    """The transaction has no such result: it was aborted, or its results are no longer stored."""
 
     def __str__(self) -> str:
         return str(self.args[0])
@@ -132,7 +132,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "use 1 to 256 bytes of UTF-8 text without control characters",
     ),
     ErrorCode.TOO_LARGE: CatalogueEntry(
-        "an encoded input, step result or query answer exceeds 4 MiB",
+        "an input, result, event or query answer exceeds its size limit",
         "split the transaction, or return less data",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
@@ -152,8 +152,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "wait `retry_after_ms`, then retry with the same key",
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
-        "a required service or PostgreSQL is unavailable, so this submit started nothing. In an "
-        "ABORTED outcome, a service's provider is down",
+        "a service, its provider or PostgreSQL is unavailable",
         "wait `retry_after_ms`, then retry with the same key, or with a new key after an abort; "
         "`raytx status` shows the cause",
     ),
@@ -174,10 +173,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "read the traceback in the service's log and fix the bug",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
-        "the app's code crashed or hung a shard or a service several times while it ran for this "
-        "transaction or query, and is no longer run for it",
-        "read the log of that process and deploy a fix; an undecided transaction was aborted, and "
-        "`raytx retry` runs a step again that a service has parked",
+        "the app's code repeatedly crashed or hung an actor for this transaction or query, so "
+        "raytx stopped running it",
+        "read that actor's log, deploy a fix, and run `raytx retry` for a parked step",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
         "the transaction may be crashing its shard, and is being tried alone",
@@ -276,7 +274,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
         "an HTTP request has no valid token, or comes from another website",
-        "send the token of `raytx serve`: Authorization: Bearer TOKEN",
+        "send `Authorization: Bearer TOKEN` with the token of `raytx serve`",
     ),
     ErrorCode.FLOW_FAILED: CatalogueEntry(
         "a flow's function raised an unexpected exception or broke a rule. The flow is aborted, or "
