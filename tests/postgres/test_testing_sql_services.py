@@ -192,7 +192,7 @@ def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(war
         runs, positions = [], []
         for seed in (1, 2, 3, 4, 1):
             runs.append(simulator.run(seed, options))
-            positions.append(empty.connection.value("SELECT last_value FROM public.numbers"))
+            positions.append(empty.stores.connection.value("SELECT last_value FROM public.numbers"))
     assert [run.violation for run in runs] == [None] * 5
     assert sum(run.committed for run in runs)
     assert (runs[0].digest, positions[0]) == (runs[-1].digest, positions[-1])

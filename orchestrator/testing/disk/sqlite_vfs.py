@@ -399,6 +399,6 @@ def _as_sqlite(error: Crashed | OSError, code: int) -> apsw.Error:
 
 def _io_error(code: int) -> apsw.Error:
     kind, text = _ERRORS.get(code, (apsw.IOError, "disk I/O error"))
-    error = kind(text)
+    error: Any = kind(text)
     error.extendedresult = code
-    return error
+    return cast("apsw.Error", error)

@@ -17,6 +17,7 @@ from raytx.orchestrator.core.messages import (
     ClientBatch,
     Command,
     CommandBatch,
+    Inquiry,
     Kind,
     OutcomeBatch,
     OutcomeStatus,
@@ -24,22 +25,24 @@ from raytx.orchestrator.core.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.core.records import AppendRequest, Decided, Ended, Staged
+from raytx.orchestrator.core.records import AppendReply, AppendRequest, Decided, Ended, Staged
 from raytx.orchestrator.errors import ErrorCode
 
 # Longer than any delay that gathers messages into a batch
 SILENCE_MS_MAX = 100
 # A call may need one poll for each result that misses it
 POLLS_PER_MESSAGE_MAX = 2
-# Several repeats of a wound, after the restart of any process
+# Several retries of a wound, after the restart of any process
 DEADLOCK_MS_MAX = 4_000
 COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
 REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 APPEND = msgspec.msgpack.Decoder(AppendRequest)
+APPENDED = msgspec.msgpack.Decoder(AppendReply)
+INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
-# What a conflict would end in; a timeout takes a silence, which is reported by itself
+# The aborts that a lock conflict would cause; a timeout follows a silence, which is reported
 _CONFLICTS = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.FINGERPRINT)
 
 Step = tuple[str, str]
@@ -48,13 +51,9 @@ Step = tuple[str, str]
 class CalmPhase:
     """Observes every message from the moment when a healthy cluster is at rest.
 
-    Args:
-        now_ms: returns the simulated time.
-        report: gets the description of each needless message or wait.
-        locks: whether the app has serializable services, whose wounds are inquiries.
-
-    Attributes:
-        disturbed: whether something has failed after all, such as a handler; that ends the checks.
+    `report` gets the description of each needless message or wait. With `locks`, inquiries are
+    allowed, since wounds are inquiries. The checks end when the phase is `disturbed`, for example
+    by a handler that fails.
     """
 
     def __init__(

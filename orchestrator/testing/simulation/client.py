@@ -27,21 +27,19 @@ from raytx.orchestrator.core.records import Act, encode
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.process import Ports, SimulatedProcess
 from raytx.orchestrator.testing.simulation.workload import Answer, Signal, Snapshot, Submit
 
-ASK_AGAIN_S = 0.7
+RETRY_S = 0.7
 SNAPSHOT_TIMEOUT_S = 120.0
 _NO_ARGUMENTS = encode_plain({})
 
 
 class SimulatedClient(SimulatedProcess):
-    """One process with several callers.
+    """One process with several callers."""
 
-    Attributes:
-        waiting: how many of them have no answer yet.
-    """
-
+    # Callers that have no answer yet
     waiting = 0
 
     def boot(self) -> None:
@@ -68,7 +66,7 @@ class SimulatedClient(SimulatedProcess):
 
     def dying(self, _when: str) -> None:
         if self.waiting:
-            self.cluster.coverage.client_dying()
+            self.cluster.coverage.fire(Failure.CALLER_DIES)
 
     def submit(self, saga: str, key: str, payload: bytes, deadline_ms: int) -> None:
         self._begin(lambda number: SubmitRequest(number, key, saga, payload, deadline_ms))
@@ -95,7 +93,7 @@ class SimulatedClient(SimulatedProcess):
         self.loop.run(self.loop.create_task, self._pause(act))
 
     async def _pause(self, act: Act) -> None:
-        await call_until_answered(partial(self.call, "log", "pause", encode(act)), ASK_AGAIN_S)
+        await call_until_answered(partial(self.call, "log", "pause", encode(act)), RETRY_S)
         # A shard that misses this learns it with its next append
         await self._call_shards("learn", b"")
 
@@ -125,7 +123,7 @@ class SimulatedClient(SimulatedProcess):
             except DefiniteError as error:
                 code = error.code
             except IndefiniteError:
-                await asyncio.sleep(ASK_AGAIN_S)
+                await asyncio.sleep(RETRY_S)
         self.cluster.note("signalled", f"{signal[:3]} {code or 'accepted'}")
         self.cluster.signals.append((signal, code))
 
@@ -183,7 +181,7 @@ class SimulatedClient(SimulatedProcess):
         handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
 
     def _settled(self, make: Callable[[int], Request], handle: Handle) -> None:
-        """Record the caller's answer; after an indefinite error it asks again."""
+        """Record the caller's answer; after an indefinite error it retries."""
         request = make(handle.number)
         try:
             message = _as_message(handle)
@@ -192,7 +190,7 @@ class SimulatedClient(SimulatedProcess):
                 # It was purged between two polls; the same key would begin another transaction
                 self.waiting -= 1
             else:
-                self.loop.call_later(ASK_AGAIN_S, self._ask, make)
+                self.loop.call_later(RETRY_S, self._ask, make)
             return
         self.waiting -= 1
         if self.cluster.calm is not None:
@@ -206,20 +204,20 @@ class SimulatedClient(SimulatedProcess):
 
 def _as_message(handle: Handle) -> OutcomeMessage:
     try:
-        told = handle.outcome()
+        outcome = handle.outcome()
     except DefiniteError as error:
         return OutcomeMessage(
             handle.number, "", OutcomeStatus.REJECTED, [], error.code, error.message
         )
-    status = OutcomeStatus.__members__.get(told.status, OutcomeStatus.ACTED)
+    status = OutcomeStatus.__members__.get(outcome.status, OutcomeStatus.ACTED)
     return OutcomeMessage(
         handle.number,
-        told.transaction,
+        outcome.transaction,
         status,
-        list(told.encoded),
-        told.code,
-        told.message,
-        told.service,
-        told.step,
-        value=told.encoded_value,
+        list(outcome.encoded),
+        outcome.code,
+        outcome.message,
+        outcome.service,
+        outcome.step,
+        value=outcome.encoded_value,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from raytx.orchestrator.core.records import Decided, Parked
@@ -17,6 +18,7 @@ from raytx.orchestrator.testing.simulation.service import SimulatedService
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
+BOOT_MS = 20
 # Errors that abort a flow unless it has waited
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
@@ -37,6 +39,10 @@ class SimulatedCluster(Network):
         """The process of the transaction log, a `SimulatedLog`; None while there is none."""
         return self.roles.get("log")
 
+    @property
+    def shard_roles(self) -> list[str]:
+        return [f"shard-{index}" for index in range(self.shards)]
+
     def plan(self, after_ms: int, action: Callable[[], None]) -> None:
         """Schedule an action of a caller, whose process may have to be started first."""
         self.planned += 1
@@ -49,6 +55,17 @@ class SimulatedCluster(Network):
             self.run_as(self.client, action)
 
         self.after(after_ms, None, act)
+
+    def plan_faults(self, kind: str, count: int, fault: Callable[[], None]) -> None:
+        """Schedule faults at random times; shrinking may leave out each of them."""
+        for _ in range(count):
+            at_ms = self.rng.between(kind, 0, self.options.phase_ms)
+            if self.rng.planned(kind):
+                self.after(at_ms, None, partial(self.while_faulty, fault))
+
+    def while_faulty(self, fault: Callable[[], None]) -> None:
+        if self.faulty:
+            fault()
 
     def skip_to(self, wall_ms: int) -> None:
         """Let days pass at once: only the wall clock, by which flows sleep, moves forward."""
@@ -74,14 +91,14 @@ class SimulatedCluster(Network):
         return error.guarantee, self.explained(error.text) if error.guarantee == "L" else error.text
 
     def start_all(self) -> None:
-        for role in (
-            "log",
-            *(s.name for s in self.app.services),
-            *(f"shard-{i}" for i in range(self.shards)),
-            "client",
-        ):
+        for role in (*self.stores.names, *self.shard_roles, "client"):
             if role not in self.roles:
                 self.start(role)
+
+    def boot(self) -> None:
+        """Start all processes, and wait until they serve."""
+        self.start_all()
+        self.run_until(BOOT_MS)
 
     def stop(self) -> None:
         """Stop all processes, dead ones included; the stores can still be read."""

@@ -21,16 +21,17 @@ from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.records import Begun, Staged
 from raytx.orchestrator.core.saga import decode_plain
-from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Point
 from raytx.orchestrator.testing.contract.events import bodies_of
 from raytx.orchestrator.testing.contract.report import short
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
-from raytx.orchestrator.testing.simulation.process import LATE_MS
-from raytx.orchestrator.testing.simulation.schedule import settle
 from raytx.orchestrator.testing.simulation.scripted_cluster import (
     EVERY_ROLE,
+    MESSAGE_FAULTS,
+    Crash,
+    Fault,
+    MessageFault,
     Milestone,
     ScriptedCluster,
 )
@@ -39,7 +40,6 @@ from raytx.orchestrator.testing.simulation.workload import Signal, Workload
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
 KEY = "swept"
-MESSAGE_FAULTS = ("lose", "double", "swap", "late")
 EXAMPLES = 16
 CASES_MAX = 48
 # A flow may wait in a loop for an event that no sample body resembles; it is then cancelled
@@ -139,6 +139,11 @@ class Trial:
         if self.refusing:
             faults.append(f"{self.refusing} refuses")
         return ", ".join(faults) or "no faults"
+
+    def faults(self) -> list[Fault]:
+        # Latest first: a point at which one crash happens is not counted for those behind it
+        crashes = [Crash("", "", point, "", self.power) for point in reversed(self.crashes)]
+        return [*crashes, *(MessageFault(fault, "", "", nth) for nth, fault in self.messages)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,13 +251,18 @@ class Sweep:
                 yield replace(self._undisturbed, messages=((number, fault),))
 
     def run(self, trial: Trial) -> TrialResult:
+        refusing = [trial.refusing] if trial.refusing else []
         refusals = dict.fromkeys(trial.case.refused, SIMULATED_DECLINE)
-        cluster = ScriptedCluster(self._initial, 1, refusals)
-        cluster.point_names = []
+        cluster = ScriptedCluster(self._initial, trial.faults(), refusing, refusals)
         follower = _Follower(cluster, self._workload, trial)
         violation = None
         try:
-            self._run(cluster, trial)
+            cluster.boot()
+            keys = (KEY, "rival") if trial.case.rival else (KEY,)
+            for number, key in enumerate(keys, trial.case.example):
+                submit = partial(cluster.client.submit, self._workload.saga.name, key)
+                cluster.run_as(cluster.client, submit, self._workload.payload(number), 0)
+            cluster.finish()
             follower.check_decision()
         except ViolationError as error:
             violation = cluster.verdict(error)
@@ -261,7 +271,7 @@ class Sweep:
         outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
         result = TrialResult(
             trial,
-            cluster.point_names,
+            cluster.points,
             cluster.messages,
             outcome,
             cluster.trace,
@@ -272,25 +282,6 @@ class Sweep:
         )
         cluster.dismantle()
         return result
-
-    def _run(self, cluster: ScriptedCluster, trial: Trial) -> None:
-        if trial.refusing:
-            cluster.service_faults = {trial.refusing: FaultSettings(decline=1.0)}
-        cluster.boot()
-        cluster.points = cluster.messages = 0
-        cluster.point_names = []
-        cluster.crash_points = frozenset(trial.crashes)
-        cluster.power_fails = trial.power
-        cluster.message_faults = dict(trial.messages)
-        keys = (KEY, "rival") if trial.case.rival else (KEY,)
-        for number, key in enumerate(keys, trial.case.example):
-            submit = partial(cluster.client.submit, self._workload.saga.name, key)
-            cluster.run_as(cluster.client, submit, self._workload.payload(number), 0)
-        settle(cluster)
-        if any(fault == "late" for _, fault in trial.messages):
-            # The late message arrives now.
-            cluster.run_until(cluster.now_ms + LATE_MS)
-            settle(cluster)
 
 
 class _Follower:
@@ -330,7 +321,7 @@ class _Follower:
             return
         self.milestones += 1
         if self._trial.restart and self._trial.restart[1] == self.milestones:
-            cluster.kill(self._trial.restart[0])
+            cluster.kill(self._trial.restart[0], power=self._trial.power)
         if isinstance(record, Staged):
             self._staged(record)
         elif self._late is not None:
@@ -339,7 +330,7 @@ class _Follower:
 
     def _staged(self, stage: Staged) -> None:
         cluster, wait = self._cluster, stage.wait
-        at = cluster.points, cluster.messages
+        at = len(cluster.points), cluster.messages
         self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
         for step in stage.steps:
             if step.name == self._trial.case.cancelled:
@@ -365,8 +356,7 @@ class _Follower:
         """Cancel between a prepare and its vote, which is delayed by stopping the service."""
         cluster = self._cluster
         if process := cluster.roles.get(service):
-            cluster.freeze(process)
-            cluster.after(CANCEL_MS, None, partial(cluster.thaw, process))
+            cluster.freeze(process, CANCEL_MS)
         cluster.plan(CANCEL_MS // 2, lambda: cluster.client.cancel(KEY))
 
     def _on_time(self, event: str, item: str) -> Delivery:

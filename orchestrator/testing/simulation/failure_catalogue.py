@@ -1,4 +1,4 @@
-"""The catalogue of failures: what can go wrong, the required result, and how often it occurred.
+"""The catalogue of failures: each failure, the required result, and how often it occurred.
 
 The rows are in failure_catalogue.toml, from which tests/chaos/README.md is generated. Numbers are
 stable; a gap is a row that was merged into another. A failure is counted by code that has observed
@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-# At most so many rows may have a reason why they need not occur.
+# The most rows that may have a reason why they need not occur
 REASONS_MAX = 5
 
 
@@ -58,13 +58,7 @@ ROWS: Final = _read_rows()
 
 
 class Marks:
-    """How often each row of the catalogue occurred in one run.
-
-    Attributes:
-        counts: by row; only rows that occurred.
-    """
-
-    __slots__ = ("counts",)
+    """`counts` has the rows of the catalogue that occurred in one run, and how often."""
 
     def __init__(self, counts: Mapping[str, int] | None = None) -> None:
         self.counts: dict[str, int] = {}
@@ -74,21 +68,12 @@ class Marks:
         return f"Marks({self.counts})"
 
     def fire(self, row: str, times: int = 1) -> None:
-        """Count a row.
-
-        Raises:
-            KeyError: the catalogue has no such row.
-        """
+        """Count a row; raises `KeyError` if the catalogue does not have it."""
         if row not in ROWS:
             raise KeyError(f"the catalogue of failures has no row {row!r}")
-        self.counts[row] = self.counts.get(row, 0) + times
+        self.counts[str(row)] = self.counts.get(row, 0) + times
 
     def add(self, counts: Mapping[str, int]) -> None:
-        """Add the counts of another run.
-
-        Raises:
-            KeyError: the catalogue has no such row.
-        """
         for row, times in counts.items():
             self.fire(row, times)
 

@@ -7,6 +7,7 @@ and makes no random choice, so that a schedule is the same with and without it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from enum import StrEnum
 
 from raytx.orchestrator.core.ids import epoch_of, partition_of
 from raytx.orchestrator.core.messages import Command, Kind, OutcomeStatus, Reply, Status
@@ -32,15 +33,32 @@ from raytx.orchestrator.storage.tables import Owner
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.workload import Answer
 
-# So many crashes in a row during recovery.
+# How many crashes in a row during recovery count as nested
 NESTED = 3
 SLOW_MS = 1_000
 JUMP_MS = 3_600_000
-ZOMBIE_SHARD, SUPERSEDED_STORE = "12", "66"
 _DURING = {Kind.COMMIT: "20", Kind.ROLLBACK: "21"}
 _REPLIES = frozenset({"replies", "answer", "outcomes", "nothing"})
 # Codes of refusals that are not stored in a row.
 _UNSTORED = frozenset({ErrorCode.LATE_PREPARE, ErrorCode.EXPIRED, ErrorCode.FINGERPRINT})
+
+
+class Failure(StrEnum):
+    """The rows of the catalogue that the observers of a cluster recognize on their own."""
+
+    INQUIRY_ABOVE_EPOCH = "10c"
+    ZOMBIE_SHARD = "12"
+    WRONG_SHARD = "15"
+    SERVICE_REBUILT = "24"
+    TOMBSTONE = "31"
+    ONE_WAY_CUT = "40"
+    CALLER_DIES = "45"
+    CANCEL_WHILE_DECIDING = "47"
+    ROLLBACK_DURING_EXTERNAL_CALL = "50c"
+    INQUIRY = "51"
+    FAILED_SYNC = "57"
+    SLOW_LOG = "60"
+    SUPERSEDED_STORE = "66"
 
 
 class FailureCoverage:
@@ -53,6 +71,7 @@ class FailureCoverage:
         log: Callable[[], LogContents | None],
     ) -> None:
         self.marks = Marks()
+        self.fire = self.marks.fire
         self._decisions, self._answers, self._log = decisions, answers, log
         # By shard, crashes in a row during recovery.
         self._nested: dict[str, int] = {}
@@ -68,30 +87,27 @@ class FailureCoverage:
         self._unsynced_decision: tuple[int, int] | None = None
 
     def superseded(self, role: str) -> None:
-        self.marks.fire(ZOMBIE_SHARD if role.startswith("shard-") else SUPERSEDED_STORE)
-
-    def client_dying(self) -> None:
-        self.marks.fire("45")
+        self.fire(Failure.ZOMBIE_SHARD if role.startswith("shard-") else Failure.SUPERSEDED_STORE)
 
     def power_failed(self, journal: Journal, lost: int) -> None:
         if lost:
-            self.marks.fire("61")
+            self.fire("61")
         if journal.name == "log" and self._unsynced_decision is not None:
-            place, owner = self._unsynced_decision
-            if journal.owner > owner and place < journal.synced:
-                self.marks.fire("56b")
+            index, owner = self._unsynced_decision
+            if journal.owner > owner and index < journal.synced:
+                self.fire("56b")
             self._unsynced_decision = None
 
     def everything_dies(self) -> None:
         if self._open():
-            self.marks.fire("83")
+            self.fire("83")
 
     def log_dying(self, journal: Journal | None, when: str, *, appending: bool) -> None:
         if journal is not None and when == Point.SYNC and _decides(journal.entries[-1]):
-            self.marks.fire("5")
+            self.fire("5")
             self._unsynced_decision = (len(journal.entries) - 1, journal.owner)
         if appending:
-            self.marks.fire("65")
+            self.fire("65")
 
     def shard_dying(
         self,
@@ -111,60 +127,47 @@ class FailureCoverage:
             recovering = any(txn.recovered for txn in held)
         nested = self._nested[role] = self._nested.get(role, 0) + 1 if recovering else 0
         if nested == NESTED:
-            self.marks.fire("9")
+            self.fire("9")
         answered = {answer.outcome.transaction for answer in self._answers}
         for txn in held or ():
-            begun, decided = (
-                log is not None and txn.id in log.transactions,
-                txn.id in self._decisions,
-            )
+            begun = log is not None and txn.id in log.transactions
+            decided = txn.id in self._decisions
             if decided and txn.id not in answered:
-                self.marks.fire("6")
+                self.fire("6")
             for row in _died_with(txn, begun=begun, sent=txn.id in self._sent, decided=decided):
-                self.marks.fire(row)
+                self.fire(row)
         for record in unlogged:
-            entry = (
-                log.transactions.get(record.transaction)
-                if log is not None and isinstance(record, Ended)
-                else None
-            )
-            if entry is not None and not entry.ended_ms:
-                self.marks.fire("8")
+            entry = log.transactions.get(record.transaction) if log else None
+            if isinstance(record, Ended) and entry is not None and not entry.ended_ms:
+                self.fire("8")
                 if record.transaction not in answered:
-                    self.marks.fire("6")
+                    self.fire("6")
 
     def service_dying(self, commands: Collection[Command], when: str) -> None:
         if not commands or when not in (Point.WRITE, Point.SYNC, Point.SYNCED):
             return
-        self.marks.fire({Point.WRITE: "17", Point.SYNC: "19", Point.SYNCED: "18"}[Point(when)])
+        self.fire({Point.WRITE: "17", Point.SYNC: "19", Point.SYNCED: "18"}[Point(when)])
         for kind in {command.kind for command in commands} & _DURING.keys():
-            self.marks.fire(_DURING[kind])
+            self.fire(_DURING[kind])
         if len(commands) > 1:
-            self.marks.fire("22")
+            self.fire("22")
 
     def lost(self, method: str) -> None:
-        self.marks.fire("27" if method in _REPLIES else "26")
-
-    def cut(self, *, both_ways: bool) -> None:
-        if not both_ways:
-            self.marks.fire("40")
+        self.fire("27" if method in _REPLIES else "26")
 
     def arrived(self, source: str, target: str, order: int, *, late: bool) -> None:
         if late:
-            self.marks.fire("37")
+            self.fire("37")
         pair = (source, target)
         if order < self._newest.get(pair, 0):
-            self.marks.fire("36")
+            self.fire("36")
         else:
             self._newest[pair] = order
-
-    def disk_failed(self) -> None:
-        self.marks.fire("57")
 
     def caller_answered(self, answer: Answer) -> None:
         outcome = answer.outcome
         if outcome.code == ErrorCode.KEY_CONFLICT:
-            self.marks.fire("43")
+            self.fire("43")
         if outcome.status not in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED) or answer.cancel:
             return
         if any(
@@ -173,59 +176,44 @@ class FailureCoverage:
             and before.outcome.transaction == outcome.transaction
             for before in self._answers
         ):
-            self.marks.fire("42")
+            self.fire("42")
         log = self._log() if outcome.code == ErrorCode.CANCELLED else None
         entry = log.transactions.get(outcome.transaction) if log is not None else None
         if entry is not None and not entry.begun.saga:
-            self.marks.fire("47b")
+            self.fire("47b")
 
     def appended(self, request: AppendRequest, reply: AppendReply, *, from_zombie: bool) -> None:
         # A dropped append has no results.
         for item, result in zip(request.records, reply.results, strict=False):
             if result.status is AppendStatus.FENCED:
                 if from_zombie:
-                    self.marks.fire(ZOMBIE_SHARD)
+                    self.fire(Failure.ZOMBIE_SHARD)
                 if isinstance(item.record, Begun):
-                    self.marks.fire("10d")
+                    self.fire("10d")
                 elif isinstance(item.record, Decided):
-                    self.marks.fire("13")
+                    self.fire("13")
 
     def taking(self, request: TakeRequest, log: LogContents, owner: Callable[[int], Owner]) -> None:
         for txn, entry in log.transactions.items():
             if not entry.ended_ms and partition_of(txn) in request.partitions:
                 _, epoch, incarnation = owner(partition_of(txn))
                 if incarnation == request.incarnation and epoch_of(txn) == epoch:
-                    self.marks.fire("11")
-
-    def committing(self, delay_ms: int) -> None:
-        if delay_ms >= SLOW_MS:
-            self.marks.fire("60")
+                    self.fire("11")
 
     def clock_jumped(self, by_ms: int) -> None:
         if abs(by_ms) >= JUMP_MS and self._open():
-            self.marks.fire("52")
+            self.fire("52")
 
     def asked_early(self, keys: Iterable[str]) -> None:
-        self.marks.fire("16")
+        self.fire("16")
         log = self._log()
         for key in keys:
             entry = log.by_key(key) if log is not None else None
             if entry is not None and not entry.ended_ms:
-                self.marks.fire("10")
-
-    def asked_wrongly(self) -> None:
-        self.marks.fire("15")
-
-    def asked_above_its_epoch(self) -> None:
-        self.marks.fire("10c")
+                self.fire("10")
 
     def commanded(self, commands: Iterable[Command]) -> None:
         self._sent.update([command.transaction for command in commands])
-
-    def cancelling(self, txn: Transaction | None) -> None:
-        """Note that a caller cancels a transaction."""
-        if txn is not None and txn.deciding is not None:
-            self.marks.fire("47")
 
     def appended_again(
         self,
@@ -241,7 +229,7 @@ class FailureCoverage:
                 and decided.decision is Decision.COMMIT
                 and (txn is not None and (txn.cancelled or txn.deadline_ms <= now_ms))
             ):
-                self.marks.fire("50")
+                self.fire("50")
 
     def answered(self, txn: Transaction, reply: Reply) -> None:
         progress = txn.steps.get(reply.step)
@@ -250,16 +238,9 @@ class FailureCoverage:
         if reply.attempt < progress.attempt and (reply.kind is Kind.PREPARE) is (
             progress.phase is Phase.SENT
         ):
-            self.marks.fire("38")
+            self.fire("38")
         if reply.kind is Kind.PERFORM and reply.status in (Status.ERROR, Status.NO):
-            self.marks.fire("77")
-
-    def rebuilt(self) -> None:
-        self.marks.fire("24")
-
-    def arrived_while_asking(self, command: Command, asked: Collection[tuple[str, str]]) -> None:
-        if command.kind is Kind.ROLLBACK and (command.transaction, command.step) in asked:
-            self.marks.fire("50c")
+            self.fire("77")
 
     def settled(self, commands: Iterable[Command]) -> None:
         """Note commands that answer a service's question; the service does not acknowledge them."""
@@ -267,24 +248,18 @@ class FailureCoverage:
             if command.kind is not Kind.PREPARE:
                 self._replied.pop((command.transaction, command.step), None)
 
-    def asks(self) -> None:
-        self.marks.fire("51")
-
-    def tombstone(self) -> None:
-        self.marks.fire("31")
-
     def replied(self, service: str, reply: Reply, *, to_zombie: bool) -> None:
         kind, status = reply.kind, reply.status
         if status is Status.FENCED:
             if to_zombie:
-                self.marks.fire(ZOMBIE_SHARD)
+                self.fire(Failure.ZOMBIE_SHARD)
             if kind is Kind.COMMIT or kind is Kind.ROLLBACK:
-                self.marks.fire("14")
+                self.fire("14")
         elif status is Status.NO and reply.code in _UNSTORED:
             if reply.code == ErrorCode.LATE_PREPARE:
-                self.marks.fire("32")
+                self.fire("32")
             elif reply.code == ErrorCode.EXPIRED:
-                self.marks.fire("90")
+                self.fire("90")
         elif status in (Status.YES, Status.NO, Status.ACK) and kind is not Kind.PERFORM:
             self._durable(service, reply)
 
@@ -301,11 +276,11 @@ class FailureCoverage:
 
     def _repeated(self, reply: Reply, held: set[str]) -> None:
         if reply.kind is Kind.PREPARE:
-            self.marks.fire("28" if reply.status is Status.YES else "33")
+            self.fire("28" if reply.status is Status.YES else "33")
             return
-        self.marks.fire("29" if reply.kind is Kind.COMMIT else "30")
+        self.fire("29" if reply.kind is Kind.COMMIT else "30")
         if any(other > reply.transaction for other in held):
-            self.marks.fire("39")
+            self.fire("39")
 
     def _open(self) -> bool:
         log = self._log()

@@ -5,26 +5,22 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from raytx.orchestrator.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.messages import OutcomeStatus
-from raytx.orchestrator.core.records import Decision, LoggedStep, State
+from raytx.orchestrator.core.records import Begun, LoggedStep, State, StoredTransaction
 from raytx.orchestrator.core.saga import Context, Step, decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.isolation import anomalies, differences_from_serial_run
+from raytx.orchestrator.testing.simulation.outside import row_of
 from raytx.orchestrator.testing.simulation.waits import wrong_events
-from raytx.orchestrator.testing.simulation.workload import flows_of
+from raytx.orchestrator.testing.simulation.workload import Answer, flows_of
 from raytx.orchestrator.values.codec import to_plain
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.records import Begun, StoredTransaction
-    from raytx.orchestrator.core.saga import Saga
-    from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, StepState
-    from raytx.orchestrator.storage.memory.log_tables import LogContents
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-    from raytx.orchestrator.testing.simulation.workload import Answer
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
 # Until its decision, a locking step has a lock row instead
@@ -39,7 +35,7 @@ _NEXT = {
 # The guarantee's letter, and what is wrong.
 Finding = tuple[str, str]
 # By service, every state of every step in the order of writing.
-Histories = Mapping[str, "list[StepState]"]
+Histories = Mapping[str, list[StepState]]
 
 
 def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
@@ -47,15 +43,16 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
         yield from (("R", text) for text in cluster.stores.damages())
-        histories = {name: list(cluster.stores.history_of(name)) for name in cluster.app.by_service}
+        # Only journals show earlier states, and the rows that were purged
+        services = cluster.app.by_service if cluster.stores.log_journal else ()
+        histories = {name: list(cluster.stores.history_of(name)) for name in services}
         yield from _transitions(cluster, histories)
         yield from _atomicity(cluster, log, readers)
-        # Only journals still show the rows that were purged
-        if cluster.stores.log_journal is not None:
+        if histories:
             yield from _purged(cluster, log, histories)
-        yield from _services(
-            {name: reader for name, reader in readers.items() if name in cluster.worked}
-        )
+        for name, reader in readers.items():
+            if name in cluster.worked:
+                yield from (("C", f"{name}: {text}") for text in reader.audit().violations)
         yield from _answers(cluster, log)
         yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
@@ -84,7 +81,7 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
             if not legal:
                 yield "M", f"{name}: {row.transaction} {row.step} went from {before} to {row.state}"
             if before is None and row.state == "ROLLED_BACK":
-                cluster.coverage.tombstone()
+                cluster.coverage.fire(Failure.TOMBSTONE)
             now[key] = row.state
 
 
@@ -171,13 +168,6 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
             yield "L", f"{txn} was aborted with {decided.code}: {decided.message}"
 
 
-def _services(readers: Mapping[str, LedgerReader]) -> Iterator[Finding]:
-    """C, O, P: the services' own audits, of those that did anything."""
-    for name, reader in readers.items():
-        for text in reader.audit().violations:
-            yield "C", f"{name}: {text}"
-
-
 def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
     """K: all callers with the same key got the same answer, and it is true."""
     first_answers: dict[str, Answer] = {}
@@ -185,10 +175,7 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
         outcome = answer.outcome
         if outcome.status is OutcomeStatus.REJECTED:
             continue
-        decided = cluster.decisions.get(outcome.transaction)
-        committed = outcome.status is OutcomeStatus.COMMITTED
-        if decided is None or (decided.decision is Decision.COMMIT) is not committed:
-            yield "K", f"{answer.key} got {outcome.status.name}, but the decision is {decided}"
+        cluster.check_outcome(outcome)
         before = first_answers.setdefault(answer.key, answer)
         first, then = before.outcome.transaction, outcome.transaction
         # After the retention period a key begins a new transaction, while the outcome of the old
@@ -223,10 +210,7 @@ def _contents(
         if outcome.status is OutcomeStatus.REJECTED or entry is None:
             continue
         if not answer.cancel and entry.begun.fingerprint and entry.begun.input != answer.input:
-            yield (
-                "K",
-                f"{answer.key} got the outcome of {outcome.transaction}, which has another input",
-            )
+            yield "K", f"{answer.key} got the outcome of {outcome.transaction}, with another input"
         if outcome.status is OutcomeStatus.COMMITTED and outcome.transaction >= oldest:
             yield from _results(cluster, entry, answer, readers)
             committed.add(outcome.transaction)
@@ -242,7 +226,9 @@ def _results(
     readers: Mapping[str, LedgerReader],
 ) -> Iterator[Finding]:
     results = {result.step: decode_plain(result.result) for result in answer.outcome.results}
-    steps: Sequence[Step | LoggedStep] = _saga(cluster, entry.begun).prepares
+    steps: Sequence[Step | LoggedStep] = cluster.sagas[
+        entry.begun.saga, entry.begun.version
+    ].prepares
     if entry.flow and entry.decided and entry.decided.flow:
         if answer.outcome.value != entry.decided.flow.value:
             yield "K", f"{answer.key} got another value than its flow has returned"
@@ -252,23 +238,19 @@ def _results(
         if step.name not in results and (entry.begun.transaction, step.name) in cluster.parked:
             # A caller does not wait for a parked step.
             continue
-        stored = _row(readers[step.service], entry.begun.transaction, step.name)
+        stored = row_of(readers[step.service], entry.begun.transaction, step.name)
         if stored is None or results.get(step.name) != to_plain(stored.result):
-            yield (
-                "K",
-                (
-                    f"{answer.key} got {results.get(step.name)!r} from step {step.name!r}, "
-                    f"but the ledger has {stored}"
-                ),
-            )
+            got = f"{answer.key} got {results.get(step.name)!r} from step {step.name!r}"
+            yield "K", f"{got}, but the ledger has {stored}"
 
 
 def _requests(
     cluster: SimulatedCluster, begun: Begun, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    saga = _saga(cluster, begun)
+    saga = cluster.sagas[begun.saga, begun.version]
     rows = {
-        step.name: _row(readers[step.service], begun.transaction, step.name) for step in saga.steps
+        step.name: row_of(readers[step.service], begun.transaction, step.name)
+        for step in saga.steps
     }
     data = saga.decode_input(begun.input)
     for name, row in rows.items():
@@ -283,18 +265,5 @@ def _requests(
             encode_plain(saga.by_name[name].request(Context(begun.transaction, data, results)))
         )
         if row.request != asked:
-            yield (
-                "R",
-                (
-                    f"{begun.transaction} {name} ran with {row.request!r}, "
-                    f"but its request builder makes {asked!r}"
-                ),
-            )
-
-
-def _saga(cluster: SimulatedCluster, begun: Begun) -> Saga:
-    return cluster.sagas[begun.saga, begun.version]
-
-
-def _row(reader: LedgerReader, transaction: str, step: str) -> LedgerRow | None:
-    return next((row for row in reader.rows(transaction) if row.step == step), None)
+            ran = f"{begun.transaction} {name} ran with {row.request!r}"
+            yield "R", f"{ran}, but its request builder makes {asked!r}"

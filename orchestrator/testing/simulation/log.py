@@ -20,7 +20,8 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.tables import Owner, StoreFullError
-from raytx.orchestrator.testing.simulation.calm_phase import APPEND
+from raytx.orchestrator.testing.simulation.calm_phase import APPEND, APPENDED
+from raytx.orchestrator.testing.simulation.failure_coverage import SLOW_MS, Failure
 from raytx.orchestrator.testing.simulation.process import Call, Message, SimulatedProcess
 from raytx.orchestrator.transaction_log.actor import (
     PURGE_LIMIT,
@@ -31,18 +32,14 @@ from raytx.orchestrator.transaction_log.actor import (
 from raytx.orchestrator.transaction_log.store import LogStore
 
 _NO_OWNER = Owner(-1, 0, "")
-_APPENDED = msgspec.msgpack.Decoder(AppendReply)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 
 
 class SimulatedLog(SimulatedProcess, LogProcess):
-    """One process of the transaction log.
-
-    Attributes:
-        contents: of its store after its last write transaction, once it serves.
-    """
+    """One process of the transaction log."""
 
     actor: TransactionLog
+    # The store after the last write transaction, once the process serves
     contents: LogContents
 
     def boot(self) -> None:
@@ -52,8 +49,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
         cluster = self.cluster
-        if cluster.stores.cannot_write(self.role):
-            raise StoreFullError(28, "no space left on device")
+        cluster.stores.check_room(self.role)
         tables = cluster.stores.open_log()
         cluster.log_epoch = tables.epoch
         # A jump of the clock counts as time that has passed, so that more expires in a schedule
@@ -77,7 +73,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def commit_ms(self) -> int:
         delay_ms = super().commit_ms()
-        self.cluster.coverage.committing(delay_ms)
+        if delay_ms >= SLOW_MS:
+            self.cluster.coverage.fire(Failure.SLOW_LOG)
         return delay_ms
 
     def wrote(self) -> None:
@@ -107,7 +104,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def answering(self, request: Message, answer: bytes) -> str:
         if request.method == "append":
-            append, reply = APPEND.decode(request.body), _APPENDED.decode(answer)
+            append, reply = APPEND.decode(request.body), APPENDED.decode(answer)
             from_zombie = self.cluster.is_zombie(append.incarnation)
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:

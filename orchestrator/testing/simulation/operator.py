@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raytx.orchestrator.core.messages import ActKind
-from raytx.orchestrator.core.records import Act, AppendStatus, LoggedStep, Parked, Resolved
+from raytx.orchestrator.core.records import (
+    Act,
+    AppendResult,
+    AppendStatus,
+    LoggedStep,
+    Parked,
+    Record,
+    Resolved,
+)
 from raytx.orchestrator.core.saga import Step
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from raytx.orchestrator.core.records import AppendResult, Record
-    from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 
 WHO, WHY = "operator", "because"
 # Longer than any message can be delayed.
 LATER_MS = 15_000
+_ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
 
 
 class Operator:
@@ -31,54 +35,39 @@ class Operator:
         self._stored_parked: set[Parked] = set()
         self._paused: set[tuple[str, str]] = set()
         cluster.on_stored.append(self.stored)
-
-    def plan(self) -> None:
-        cluster = self._cluster
-        for _ in range(cluster.options.acts):
-            at_ms = cluster.rng.between("act", 0, cluster.options.phase_ms)
-            if cluster.rng.planned("act"):
-                cluster.after(at_ms, None, self._act)
+        cluster.plan_faults("act", cluster.options.acts, self._act)
 
     def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         """Check appended records: no resolution contradicts the decision, and none is lost."""
-        cluster = self._cluster
         for record, result in records:
-            is_wait = isinstance(record, Parked) and record.is_wait
-            if result.status is not AppendStatus.STORED or is_wait:
+            if result.status is not AppendStatus.STORED:
                 continue
-            repeated = isinstance(record, Parked) and record in self._stored_parked
-            if isinstance(record, Parked) and record.code:
-                self._stored_parked.add(record)
             if isinstance(record, Resolved):
                 self._check(record)
-            elif isinstance(record, Parked) and (record.transaction, record.step) in self._resolved:
-                if repeated:
-                    continue
-                if record.code:
-                    cluster.violation(
-                        "R", f"{record.transaction} {record.step} is parked after it was resolved"
-                    )
-                self._resolved.discard((record.transaction, record.step))
-            elif (
-                isinstance(record, Parked)
-                and record.code
-                and cluster.rng.hits("resolve", cluster.options.resolve)
-            ):
-                delay_ms = cluster.rng.between("resolved", 1, 800)
-                cluster.after(
-                    delay_ms,
-                    None,
-                    partial(self._ask, ActKind.RESOLVE, record.transaction, record.step),
-                )
+            elif isinstance(record, Parked) and not record.is_wait:
+                self._parked(record)
+
+    def _parked(self, record: Parked) -> None:
+        cluster, step = self._cluster, (record.transaction, record.step)
+        if not record.code:
+            self._resolved.discard(step)
+        elif step not in self._resolved:
+            self._stored_parked.add(record)
+            if cluster.rng.hits("resolve", cluster.options.resolve):
+                resolve = partial(self._ask, ActKind.RESOLVE, *step)
+                cluster.after(cluster.rng.between("resolved", 1, 800), None, resolve)
+        elif record not in self._stored_parked:
+            cluster.violation("R", f"{' '.join(step)} is parked after it was resolved")
 
     def resume_all(self) -> None:
         """End all pauses, once no more faults happen."""
         for saga, service in sorted(self._paused):
-            # A pause whose answer was lost may still be repeated.
+            # A pause whose answer was lost may still be retried.
             for later_ms in (0, LATER_MS, 2 * LATER_MS):
-                self._cluster.after(
-                    later_ms, None, partial(self._change, ActKind.RESUME, saga, service)
-                )
+                self._resume_after(later_ms, saga, service)
+
+    def _resume_after(self, delay_ms: int, saga: str, service: str) -> None:
+        self._cluster.after(delay_ms, None, partial(self._change, ActKind.RESUME, saga, service))
 
     def _check(self, record: Resolved) -> None:
         cluster = self._cluster
@@ -94,16 +83,13 @@ class Operator:
 
     def _act(self) -> None:
         cluster = self._cluster
-        log = cluster.log
-        if not cluster.faulty or log is None or not log.serving:
+        log = cluster.served_log()
+        if log is None:
             return
-        kind = cluster.rng.pick(
-            "kind of act",
-            (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE),
-        )
+        kind = cluster.rng.pick("kind of act", _ACTIONS)
         stored = [
             one
-            for one in log.contents.transactions.values()
+            for one in log.transactions.values()
             if (one.begun.saga, one.begun.version) in cluster.sagas
         ]
         if not stored:
@@ -121,11 +107,7 @@ class Operator:
         what = cluster.rng.pick("paused", ((chosen.saga, ""), ("", step.service)))
         self._paused.add(what)
         self._change(kind, *what)
-        cluster.after(
-            cluster.rng.between("paused for", 50, 3_000),
-            None,
-            partial(self._change, ActKind.RESUME, *what),
-        )
+        self._resume_after(cluster.rng.between("paused for", 50, 3_000), *what)
 
     def _ask(self, kind: ActKind, transaction: str, step: str) -> None:
         client = self._cluster.client

@@ -22,8 +22,6 @@ from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 
 
 class HoldState(StrEnum):
-    """The state of a hold."""
-
     IGNORED = "ignored as a repeat of another request's idempotency key"
     HELD = auto()
     CAPTURED = auto()
@@ -45,7 +43,7 @@ class ProviderBooks:
     A request does nothing if an earlier one, of any kind, had its `idempotency_key`.
 
     Attributes:
-        holds: by the names that the fake provider has given them.
+        holds: the holds, by the names that the fake provider gave them.
     """
 
     def __init__(self) -> None:
@@ -60,13 +58,13 @@ class ProviderBooks:
             self.holds[name] = Hold(*self._step, HoldState.HELD)
 
     def capture(self, name: str, idempotency_key: str = "") -> None:
-        """Make final what is held under this name, if anything is."""
+        """Make the hold with this name final, if there is one."""
         hold = self.holds.get(name)
         if self._admit(idempotency_key) and hold and hold.state is HoldState.HELD:
             hold.state = HoldState.CAPTURED
 
     def release(self, name: str, idempotency_key: str = "") -> None:
-        """Undo what is held or captured under this name, if anything is."""
+        """Undo the hold or capture with this name, if there is one."""
         hold = self.holds.get(name)
         if self._admit(idempotency_key) and hold and hold.state is not HoldState.IGNORED:
             hold.state = HoldState.RELEASED
@@ -110,16 +108,13 @@ class Outside:
     """All systems that the services call.
 
     Attributes:
-        calls: how many there were.
-        effects: the request of the first call for each step; a retry must have the same
-            request, so that it changes nothing more.
-        held: what `async def` handlers have authorized at providers, and whether it is captured,
-            if each handler does what its name says.
-        books: by service, what the handlers have really done, where a fake provider records it.
+        effects: the request of the first call for each step, which every retry must repeat.
+        held: the authorizations of `async def` handlers and whether each is captured, assuming
+            that each handler does what its name says.
+        books: by service, the real effects of the handlers, where a fake provider records them.
     """
 
     def __init__(self) -> None:
-        self.calls = 0
         self.effects: dict[Effect, bytes] = {}
         self.held: dict[Effect, bool] = {}
         self.books: defaultdict[str, ProviderBooks] = defaultdict(ProviderBooks)
@@ -153,7 +148,6 @@ class Outside:
 
     def called(self, service: str, command: Command) -> str:
         """Record a call; return what is wrong with it, or ""."""
-        self.calls += 1
         if command.kind is not Kind.PREPARE:
             # A step after the commit is never undone.
             return ""
@@ -171,7 +165,7 @@ class Outside:
         for effect, captured in self.held.items():
             if effect in self._by_hand or effect.transaction < oldest:
                 continue
-            row = _row_of(effect, readers)
+            row = row_of(readers[effect.service], effect.transaction, effect.step)
             if not captured or row is None or row.state != "COMMITTED":
                 what = "captured" if captured else "held"
                 yield (
@@ -182,7 +176,7 @@ class Outside:
             if effect.transaction < oldest:
                 # Its row may have been purged.
                 continue
-            row = _row_of(effect, readers)
+            row = row_of(readers[effect.service], effect.transaction, effect.step)
             if row is None or row.state not in _SETTLED or row.request != decode_plain(request):
                 where = (
                     f"{effect.service} made an external call for {effect.transaction} {effect.step}"
@@ -190,7 +184,7 @@ class Outside:
                 yield f"{where}, and nothing undid it: {_describe(row)}"
 
     def wrong_holds(self, decisions: Mapping[str, Decided]) -> Iterator[str]:
-        """Yield what the books of fake providers have at rest that disagrees with a decision."""
+        """Yield the holds at fake providers that contradict their transaction's decision."""
         for service, books in self.books.items():
             for name, hold in books.holds.items():
                 decided = decisions[hold.transaction]
@@ -207,9 +201,8 @@ class Outside:
                     )
 
 
-def _row_of(effect: Effect, readers: Mapping[str, LedgerReader]) -> LedgerRow | None:
-    rows = readers[effect.service].rows(effect.transaction)
-    return next((row for row in rows if row.step == effect.step), None)
+def row_of(reader: LedgerReader, transaction: str, step: str) -> LedgerRow | None:
+    return next((row for row in reader.rows(transaction) if row.step == step), None)
 
 
 _SETTLED = frozenset({"COMMITTED", "ROLLED_BACK", "REFUSED"})

@@ -11,7 +11,7 @@ import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,6 @@ from typing import Any
 import psycopg
 
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
@@ -60,23 +59,21 @@ from raytx.orchestrator.testing.scratch_database import (
     drop_scratch,
     scratch_database,
 )
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.storage import InitialState, SqlStores, Stores
 from raytx.orchestrator.testing.simulation.world import World
 
 
 @dataclass(frozen=True, slots=True)
-class InitialSchema:
-    """A state in PostgreSQL, for one cluster at a time."""
+class Schema:
+    """The tables of all stores, for one cluster at a time."""
 
-    app: App
     url: DatabaseUrl
     connection: Connection
     catalog: Mapping[str, StoreEntry]
-    decisions: Mapping[str, Decided] = field(default_factory=dict)
-    ended_ms: int = 0
 
-    def stores(self, world: World) -> Stores:
-        return PostgresStores(world, self)
+    def __call__(self, world: World) -> Stores:
+        return PostgresStores(self, world)
 
 
 @contextmanager
@@ -93,9 +90,9 @@ def scratch_schema(
     """
     if tables is not None:
         with scratch_database(database, tables) as scratch:
-            catalog = _create(scratch, scratch.url, app)
+            empty = _create(scratch, scratch.url, app)
             scratch.save()
-            yield InitialSchema(app, scratch.url, scratch, catalog)
+            yield empty
         return
     url = database._replace(schema=PREFIX + secrets.token_hex(8))
     try:
@@ -107,7 +104,7 @@ def scratch_schema(
                     "grant it CREATE on the database, or name another database",
                 )
             try:
-                yield InitialSchema(app, url, connection, _create(connection, url, app))
+                yield _create(connection, url, app)
             finally:
                 connection.close()
                 drop_scratch(database, f"DROP SCHEMA IF EXISTS {url.schema} CASCADE")
@@ -116,22 +113,12 @@ def scratch_schema(
 
 
 class PostgresStores(SqlStores):
-    """The stores of one cluster.
+    """The stores of one cluster; `close` raises an `outage` of the real server."""
 
-    Args:
-        world: decides about faults and crashes.
-        initial: the schema at the beginning.
-
-    Attributes:
-        outage: a failure of the real server, which is no finding; `close` raises it.
-    """
-
-    def __init__(self, world: World, initial: InitialSchema) -> None:
+    def __init__(self, schema: Schema, world: World) -> None:
         super().__init__(world)
-        self.initial = initial
+        self.schema, connection = schema, schema.connection
         self.outage: psycopg.Error | None = None
-        self._full: set[str] = set()
-        connection = initial.connection
         self._database = connection if isinstance(connection, ScratchDatabase) else None
         if self._database is None:
             connection.script(f"BEGIN; {IDLE_TIMEOUT}")
@@ -159,43 +146,26 @@ class PostgresStores(SqlStores):
 
         return StoreReader(self._read(name), audit)
 
-    def snapshot(self) -> InitialState:
-        self.initial.connection.script("COMMIT")
+    def save(self) -> Callable[[World], Stores]:
+        self.schema.connection.script("COMMIT")
         if self._database is not None:
             self._database.save()
-        world = self._world
-        return replace(self.initial, decisions=dict(world.decisions), ended_ms=world.now_ms)
+        return self.schema
 
     def close(self) -> None:
         if self.outage is not None:
             raise self.outage
-        self.initial.connection.driver.rollback()
-
-    def died(self, role: str) -> None:
-        """Do nothing: the server keeps what was committed."""
-
-    def fill(self, name: str) -> None:
-        self._full.add(name)
-
-    def make_room(self, name: str) -> None:
-        self._full.discard(name)
-
-    def cannot_write(self, name: str) -> bool:
-        return name in self._full
+        self.schema.connection.driver.rollback()
 
     def at(self, point: Point, name: str) -> None:
         """Let the process crash, or its write transaction fail, before or after a commit."""
-        world = self._world
-        if world.watched:
-            world.point(point.value, name)
-        # `disk_error` is the probability for a whole commit
-        error = world.options.disk_error / 2
-        if error and world.faulty and world.rng.hits("disk_error", error):
-            world.coverage.disk_failed()
+        self._world.point(point.value, name)
+        if self._has_disk_error(points_per_commit=2):
+            self._world.coverage.fire(Failure.FAILED_SYNC)
             raise StoreError("a failed commit")
 
     def _read(self, name: str) -> Snapshot:
-        return _Snapshot(self.initial.connection, self.initial.catalog[name])
+        return _Snapshot(self.schema.connection, self.schema.catalog[name])
 
 
 class _SimulatedTables(PostgresTables):
@@ -203,7 +173,7 @@ class _SimulatedTables(PostgresTables):
 
     def __init__(self, stores: PostgresStores, role: str, run: str) -> None:
         self._stores, self._role = stores, role
-        super().__init__(stores.initial.url, stores.initial.catalog[role].kind, run)
+        super().__init__(stores.schema.url, stores.schema.catalog[role].kind, run)
         # Nobody asks for its size
         self._size_due_s = math.inf
 
@@ -213,11 +183,11 @@ class _SimulatedTables(PostgresTables):
         self._stores.at(Point.SYNCED, self._role)
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
-        def turn(connection: Connection) -> list[Columns]:
+        def write(connection: Connection) -> list[Columns]:
             with connection.driver.transaction():
                 return connection.rows(query, values)
 
-        return self._call(turn) if query is self._function.call else super().rows(query, values)
+        return self._call(write) if query is self._function.call else super().rows(query, values)
 
     def _plan_again(self, changes: object) -> None:
         """Keep the plans: the tables stay small."""
@@ -229,7 +199,7 @@ class _SimulatedTables(PostgresTables):
         raise error
 
     def _connect(self) -> Connection:
-        self._connection, self._warnings = self._stores.initial.connection, []
+        self._connection, self._warnings = self._stores.schema.connection, []
         return self._connection
 
     def _disconnect(self) -> None:
@@ -281,10 +251,10 @@ class _Snapshot(PostgresSql, Snapshot):
         """Leave the connection to the others."""
 
 
-def _create(connection: Connection, url: DatabaseUrl, app: App) -> dict[str, StoreEntry]:
+def _create(connection: Connection, url: DatabaseUrl, app: App) -> InitialState:
     kinds = {"log": LOG_KIND} | {name: service_kind(name) for name in app.by_service}
     with connection.driver.transaction():
         create_deployment(connection, url)
         catalog = {role: create_store(connection, kind) for role, kind in kinds.items()}
         enter_history(connection)
-    return catalog
+    return InitialState(app, Schema(url, connection, catalog))

@@ -12,6 +12,8 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, NoReturn
 
+import msgspec
+
 from raytx.orchestrator.core.records import AppendResult, Record
 from raytx.orchestrator.core.settings import FaultSettings, LogLevel, Transport, make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, InvariantViolation
@@ -23,6 +25,7 @@ from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.storage import InitialState
@@ -33,15 +36,14 @@ from raytx.orchestrator.transaction_log.store import StaleMemoryError
 # How long it may take to notice that a call has failed
 BROKEN_MS = 400
 RESTART_MS = (60, 900)
-# Longer than every timeout
-LATE_MS = 60_000
 # Short, since a schedule lasts seconds
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
+PROVIDER_FAULTS = ("late", "twice", "never", "lost")
 _CALL_MS_MAX = round(CALL_S_MAX * 1_000)
 
 
-class Call(NamedTuple):
+class Call(msgspec.Struct, eq=False):
     """A call of an actor's method; `answer` fails when the caller gives up."""
 
     caller: SimulatedProcess
@@ -50,7 +52,7 @@ class Call(NamedTuple):
     answer: asyncio.Future[bytes]
 
 
-class Message(NamedTuple):
+class Message(msgspec.Struct):
     """The request or the answer of a call.
 
     Attributes:
@@ -65,19 +67,16 @@ class Message(NamedTuple):
     call: Call
     body: Any
 
+    @property
+    def target_role(self) -> str:
+        return self.target if isinstance(self.target, str) else self.target.role
+
 
 class Network(World):
     """The processes of a cluster, the messages between them, and the queue of all events."""
 
-    points = messages = 0
-    # Points at which the running process crashes, counted from 1
-    crash_points: frozenset[int] = frozenset()
-    point_names: list[str] | None = None
-    # A scenario chooses crashes and message faults with these
-    crashes_at: Callable[[Any, str, str, str], bool] | None = None
-    fault_of: Callable[[Message], str | None] | None = None
-    # The same for requests to the provider of a service: the fault, and when they arrive
-    provider_fault_of: Callable[[str], tuple[str, int] | None] | None = None
+    # By step name, the code with which a test has the step's service refuse it
+    refusals: Mapping[str, str] = {}
     _running: SimulatedProcess | None = None
     # The point at which the running process is crashing
     _crashed_when = ""
@@ -86,8 +85,6 @@ class Network(World):
     def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
         super().__init__(initial.app, options, rng, initial.decisions)
         self.initial, self.shards = initial, options.shards
-        # By number of the message: "lose", "double", "late" or "swap"
-        self.message_faults: Mapping[int, str] = {}
         self.service_faults = self._choose_service_faults()
         # The current process of each role, and a predecessor that is still alive
         self.roles: dict[str, SimulatedProcess] = {}
@@ -97,6 +94,8 @@ class Network(World):
         self.cuts: set[tuple[str, str]] = set()
         # Called with the records of every append that the log has answered, and their results
         self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
+        # Refused steps of `refusals`
+        self.refused: set[str] = set()
         self.stores = initial.stores(self)
         # Time, order, process, and an action or a message
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
@@ -178,11 +177,13 @@ class Network(World):
         finally:
             self._running = before
 
-    def freeze(self, process: SimulatedProcess) -> None:
-        """Stop a process, as SIGSTOP does; its events wait."""
+    def freeze(self, process: SimulatedProcess, for_ms: int | None = None) -> None:
+        """Stop a process as SIGSTOP does, for a time or until `thaw`; its events wait."""
         if process.alive:
             self.note("stopped", process.name)
             process.frozen = True
+        if for_ms is not None:
+            self.after(for_ms, None, partial(self.thaw, process))
 
     def thaw(self, process: SimulatedProcess) -> None:
         """Continue a stopped process; its waiting events happen in random order."""
@@ -236,28 +237,21 @@ class Network(World):
         self.now_ms = end_ms
 
     def send(self, message: Message) -> None:
-        """Send a message, which faults may lose, repeat or delay."""
-        if self.watched:
-            self.point("before sending", message.method)
-        self.messages += 1
-        options, rng = self.options, self.rng
+        self.point("before sending", message.method)
         if self.calm is not None:
             self.calm.sent(message.method, message.body)
+        self._transmit(message)
+
+    def _transmit(self, message: Message) -> None:
+        """Deliver a message, unless random faults lose, duplicate or delay it."""
         if not self.faulty:
-            planned = (
-                self.message_faults.get(self.messages)
-                if self.fault_of is None
-                else self.fault_of(message)
-            )
-            if planned is None:
-                self._deliver_after(1, message)
-            else:
-                self._send_faulty(message, planned)
+            self._deliver_after(1, message)
             return
-        target = message.target if isinstance(message.target, str) else message.target.role
+        options, rng, target = self.options, self.rng, message.target_role
         if self.cuts and (message.source.role, target) in self.cuts:
             self.note("cut", f"{message.method} to {target}")
-            self.coverage.cut(both_ways=(target, message.source.role) in self.cuts)
+            if (target, message.source.role) not in self.cuts:
+                self.coverage.fire(Failure.ONE_WAY_CUT)
             self._break(message)
             return
         if options.lose and rng.hits("lose", options.lose):
@@ -284,22 +278,6 @@ class Network(World):
             return options.late_ms
         return 1 if options.delay_ms <= 1 else rng.between("delay", 1, options.delay_ms)
 
-    def _send_faulty(self, message: Message, fault: str) -> None:
-        self.note(fault, f"{message.method} from {message.source.name}")
-        self._may_overtake = True
-        if fault == "double":
-            self._deliver_after(1, message)
-            self._deliver_after(3, message)
-        elif fault == "late":
-            self._break(message)
-            order = self._order + 1
-            self.after(LATE_MS, None, lambda: self._arrive(message, order, late=True))
-        elif fault == "swap":
-            self._deliver_after(25, message)
-        else:
-            self.coverage.lost(message.method)
-            self._break(message)
-
     def _deliver_after(self, delay_ms: int, message: Message) -> None:
         self._order += 1
         heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, None, message))
@@ -321,12 +299,9 @@ class Network(World):
 
     def _receive(self, process: SimulatedProcess, message: Message) -> None:
         self.note(message.method, process.name)
-        if self.watched:
-            self.point("on receiving", message.method)
-            process.handle(message)
-            self.point("after handling", message.method)
-        else:
-            process.handle(message)
+        self.point("on receiving", message.method)
+        process.handle(message)
+        self.point("after handling", message.method)
 
     def _process_of(self, role: str) -> SimulatedProcess | None:
         zombie = self.zombies.get(role)
@@ -334,37 +309,32 @@ class Network(World):
             return zombie
         return self.roles.get(role)
 
-    def commit_ms(self, role: str) -> int:
-        slow_ms = self.options.slow_disk_ms
-        return (
-            self.rng.between("slow", 1, slow_ms)
-            if self.faulty and slow_ms and role in self.stores.names
-            else 1
-        )
-
     def point(self, when: str, what: str) -> None:
         process = self._running
-        if process is None or process.role == "client":
+        if not self.watched or process is None or process.role == "client":
             return
-        self.points += 1
-        if self.point_names is not None:
-            self.point_names.append(f"{process.role} {when} ({what})")
-        if self.points in self.crash_points or (
-            self.faulty and self.rng.hits("crash", self.options.crash)
-        ):
-            self._crash_here(process, when, what)
-        if self.crashes_at is not None and self.crashes_at(self, process.role, when, what):
-            self._crash_here(process, when, what)
+        if self._crashes_at(process.role, when, what):
+            self.note("crashes", f"{process.name} {when} ({what})")
+            self._crashed_when = when
+            raise Crashed
 
-    def _crash_here(self, process: SimulatedProcess, when: str, what: str) -> None:
-        self.note("crashes", f"{process.name} {when} ({what})")
-        self._crashed_when = when
-        raise Crashed
+    def _crashes_at(self, role: str, when: str, what: str) -> bool:  # noqa: ARG002 - for scripts
+        return self.faulty and self.rng.hits("crash", self.options.crash)
+
+    def provider_fault(self, service: str, call_ms_max: int) -> tuple[str, int]:  # noqa: ARG002 - for scripts
+        """Return the fault of a request to a provider, or "", and the delay of a late arrival."""
+        if not self.faulty or not self.rng.hits("hang", self.options.hang):
+            return "", 0
+        return self.rng.pick("provider", PROVIDER_FAULTS), self.rng.between("ask", 1, call_ms_max)
 
     def check_applied(self, transaction: str) -> None:
         """Check that every ledger has a transaction that is reported as applied."""
         decided = self.decisions[transaction]
-        states = self.stores.states_of(transaction)
+        states: dict[str, str] = {}
+        for name in self.app.by_service:
+            last = {row.step: row.state for row in self.stores.history_of(name, transaction)}
+            # Another execution of a flow may have left a tombstone of that name at another service
+            states |= {step: state for step, state in last.items() if state != "ROLLED_BACK"}
         wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
         # Only a journal still has the rows that were purged
         if self.stores.log_journal is not None:
@@ -383,9 +353,8 @@ class Network(World):
 class SimulatedProcess(Process):
     """Runs until it crashes, and may be stopped for a while; subclasses observe their actors.
 
-    Args:
-        role: "log", "shard-0", a service's name or "client".
-        number: counts the processes that have had this role, from 1.
+    Its `role` is "log", "shard-0", a service's name or "client". `number` counts the processes that
+    have had this role, from 1.
     """
 
     actor: Any = None
@@ -427,7 +396,9 @@ class SimulatedProcess(Process):
         self.cluster.after(delay_ms, self, action)
 
     def commit_ms(self) -> int:
-        return self.cluster.commit_ms(self.role)
+        cluster, slow_ms = self.cluster, self.cluster.options.slow_disk_ms
+        is_slow = cluster.faulty and slow_ms and self.role in cluster.stores.names
+        return cluster.rng.between("slow", 1, slow_ms) if is_slow else 1
 
     def settings(self) -> bytes:
         options = self.cluster.options
@@ -447,14 +418,14 @@ class SimulatedProcess(Process):
         self.calls[call] = None
         # Not sent from here: a crash has to reach the loop, and a task would keep it
         self.loop.call_soon(self.cluster.send, request)
-        self.after(_CALL_MS_MAX, partial(self._give_up, call))
+        self.fail_after(_CALL_MS_MAX, call)
         try:
             return await call.answer
         finally:
             del self.calls[call]
 
     def fail_after(self, delay_ms: int, call: Call) -> None:
-        self.after(delay_ms, partial(self._give_up, call))
+        self.cluster.after(delay_ms, self, partial(self._give_up, call))
 
     def _give_up(self, call: Call) -> None:
         if not call.answer.done():
@@ -552,10 +523,7 @@ class Ports(NamedTuple):
 
 
 class _Port(NamedTuple):
-    send: Callable[[Any], Coroutine[Any, Any, bytes]]
-
-    def call(self, payload: Any) -> Coroutine[Any, Any, bytes]:
-        return self.send(payload)
+    call: Callable[[Any], Coroutine[Any, Any, bytes]]
 
 
 class _SimulatedWriter(Writer):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
+from itertools import chain
 from typing import Any
 
 from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
@@ -16,16 +18,18 @@ from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.core.records import Begun, Staged
 from raytx.orchestrator.core.saga import Saga, decode_plain
-from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.core.tx import Event, check_item
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-from raytx.orchestrator.testing.simulation.process import LATE_MS, Message
-from raytx.orchestrator.testing.simulation.schedule import settle
+from raytx.orchestrator.testing.simulation.process import PROVIDER_FAULTS
 from raytx.orchestrator.testing.simulation.scripted_cluster import (
     EVERY_ROLE,
+    MESSAGE_FAULTS,
+    Crash,
+    Fault,
+    MessageFault,
     Milestone,
+    ProviderFault,
     ScriptedCluster,
 )
 from raytx.orchestrator.testing.simulation.simulator import run_opening, tell
@@ -43,40 +47,7 @@ POINTS = (
     AT_A_STAGE,
     AT_A_WAKE,
 )
-FAULTS = ("lose", "double", "swap", "late")
-PROVIDER_FAULTS = ("late", "twice", "never", "lost")
 _AT_ONCE = timedelta()
-
-
-@dataclass(frozen=True, slots=True)
-class Crash:
-    """A crash of a role at its n-th point of a kind."""
-
-    role: str
-    when: str
-    nth: int
-    what: str
-    power: bool
-
-
-@dataclass(frozen=True, slots=True)
-class MessageFault:
-    """A fault of the n-th message of a kind."""
-
-    fault: str
-    method: str
-    to: str
-    nth: int
-
-
-@dataclass(frozen=True, slots=True)
-class ProviderFault:
-    """A fault of the n-th request that a service's `async def` handlers send."""
-
-    service: str
-    fault: str
-    nth: int
-    after_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +205,7 @@ class Scenario:
         Raises:
             DefiniteError: E_INVALID_INPUT: there is no such fault.
         """
-        _check("fault", fault, FAULTS)
+        _check("fault", fault, MESSAGE_FAULTS)
         added = MessageFault(fault, method, to, nth)
         return replace(self, message_faults=(*self.message_faults, added))
 
@@ -287,10 +258,17 @@ class Scenario:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened; with
                 the trace. If a flow or a request builder has failed, its error comes first.
         """
-        cluster = ScriptedCluster(run_opening(self.app), self.shards, dict(self.refusals))
-        faults = _PendingFaults(self, cluster)
+        faults: list[Fault] = [*self.crashes, *self.message_faults, *self.provider_faults]
+        cluster = ScriptedCluster(
+            run_opening(self.app), faults, self.refusing, dict(self.refusals), self.shards
+        )
+        unsent = list(self.events)
+        cluster.on_milestone.append(partial(_at_milestone, cluster, unsent))
         try:
-            self._run(cluster, faults)
+            cluster.boot()
+            for one in self.submissions:
+                _submit(cluster, one)
+            cluster.finish()
         except ViolationError as error:
             cluster.stop()
             # After its error, a parked flow adds nothing but polls to the trace
@@ -298,7 +276,9 @@ class Scenario:
             story = tell(cluster.trace[:end])
             raise AssertionError(cluster.explained(f"{error}\n{story}")) from None
         ended = Ended(cluster, self)
-        if missed := faults.missed():
+        unmet = [fault for fault, left in cluster.pending.items() if left]
+        steps = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
+        if missed := ", ".join(map(str, [*unmet, *unsent, *steps])):
             failure = f"never happened: {missed}\n{ended!r}\n{ended.story}"
             raise AssertionError(cluster.explained(failure))
         return ended
@@ -327,19 +307,6 @@ class Scenario:
         names = {one.key: one.saga for one in reversed(self.submissions)}
         _check("key", key, tuple(reversed(names)))
         return self.app.saga(names[key])
-
-    def _run(self, cluster: ScriptedCluster, faults: _PendingFaults) -> None:
-        cluster.service_faults = {service: FaultSettings(decline=1.0) for service in self.refusing}
-        cluster.boot()
-        cluster.on_milestone.append(faults.reached)
-        cluster.crashes_at, cluster.fault_of = faults.crashes_at, faults.fault_of
-        cluster.provider_fault_of = faults.provider_fault_of
-        for one in self.submissions:
-            _submit(cluster, one)
-        settle(cluster)
-        if any(one.fault == "late" for one in self.message_faults):
-            cluster.run_until(cluster.now_ms + LATE_MS)
-            settle(cluster)
 
 
 class Ended:
@@ -393,10 +360,10 @@ class Ended:
 
     def steps(self, key: str = "") -> dict[str, str]:
         """Return the last state of every step that has had a ledger row, by step name."""
-        transaction, stores = self._outcome(key).transaction, self._cluster.stores
+        transaction, cluster = self._outcome(key).transaction, self._cluster
         # After a long wait, the ledgers may have purged the rows already
-        rows = (row for name in self._cluster.app.by_service for row in stores.history_of(name))
-        return {row.step: row.state for row in rows if row.transaction == transaction}
+        rows = (cluster.stores.history_of(name, transaction) for name in cluster.app.by_service)
+        return {row.step: row.state for row in chain(*rows)}
 
     def results(self, key: str = "") -> dict[str, Any]:
         """Return the results of the steps, by step, as the caller got them."""
@@ -439,69 +406,19 @@ def given(app: App, *, shards: int = 1) -> Scenario:
     return Scenario(app, shards=shards)
 
 
-class _PendingFaults:
-    """The events and faults of a scenario, each fault with how many matches are still to come."""
-
-    def __init__(self, scenario: Scenario, cluster: ScriptedCluster) -> None:
-        self._cluster, self._events = cluster, list(scenario.events)
-        self._crashes = {crash: crash.nth for crash in scenario.crashes}
-        self._message_faults = {fault: fault.nth for fault in scenario.message_faults}
-        self._provider_faults = {fault: fault.nth for fault in scenario.provider_faults}
-
-    def crashes_at(self, cluster: SimulatedCluster, role: str, when: str, what: str) -> bool:
-        for crash, left in self._crashes.items():
-            if left and (crash.role, crash.when) == (role, when) and crash.what in ("", what):
-                self._crashes[crash] = left - 1
-                if left == 1:
-                    cluster.power_fails = crash.power
-                    return True
-        return False
-
-    def reached(self, key: str, record: Milestone) -> None:
-        cluster = self._cluster
-        wait = record.wait if isinstance(record, Staged) else None
-        for one in [one for one in self._events if one.key == key]:
-            if one.early or (wait and (wait.event, wait.item) == (one.event, one.item)):
-                self._events.remove(one)
-                signal = Signal(record.transaction, one.event, one.item, one.body)
-                cluster.send_event(signal, one.after_ms)
-        if isinstance(record, Begun):
-            return
+def _at_milestone(
+    cluster: ScriptedCluster, unsent: list[SentEvent], key: str, record: Milestone
+) -> None:
+    wait = record.wait if isinstance(record, Staged) else None
+    for one in [one for one in unsent if one.key == key]:
+        if one.early or (wait and (wait.event, wait.item) == (one.event, one.item)):
+            unsent.remove(one)
+            signal = Signal(record.transaction, one.event, one.item, one.body)
+            cluster.send_event(signal, one.after_ms)
+    if not isinstance(record, Begun):
         when = AT_A_STAGE if isinstance(record, Staged) else AT_A_WAKE
-        for crash, left in self._crashes.items():
-            if left and crash.when == when:
-                self._crashes[crash] = left - 1
-                if left == 1:
-                    cluster.power_fails = crash.power
-                    cluster.kill(crash.role)
-
-    def fault_of(self, message: Message) -> str | None:
-        target = message.target if isinstance(message.target, str) else message.target.role
-        for fault, left in self._message_faults.items():
-            if left and fault.method == message.method and fault.to in ("", target):
-                self._message_faults[fault] = left - 1
-                if left == 1:
-                    return fault.fault
-        return None
-
-    def provider_fault_of(self, service: str) -> tuple[str, int] | None:
-        for fault, left in self._provider_faults.items():
-            if left and fault.service == service:
-                self._provider_faults[fault] = left - 1
-                if left == 1:
-                    return fault.fault, fault.after_ms
-        return None
-
-    def missed(self) -> str:
-        pending = (
-            *self._crashes.items(),
-            *self._message_faults.items(),
-            *self._provider_faults.items(),
-        )
-        cluster = self._cluster
-        refusals = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
-        faults = [fault for fault, left in pending if left]
-        return ", ".join(map(str, [*faults, *self._events, *refusals]))
+        for crash in cluster.due(Crash, lambda one: one.when == when):
+            cluster.kill(crash.role, power=crash.power)
 
 
 def _submit(cluster: ScriptedCluster, one: Submission) -> None:

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from raytx.actors.runtime import actor, locks, query_server, store, views
 from raytx.orchestrator.core import recovery, sleepers
@@ -27,28 +26,23 @@ from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
+from raytx.orchestrator.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.fault_options import Options
 from raytx.orchestrator.testing.simulation.invariants import findings
 from raytx.orchestrator.testing.simulation.operator import LATER_MS, Operator
-from raytx.orchestrator.testing.simulation.process import RESTART_MS
+from raytx.orchestrator.testing.simulation.process import RESTART_MS, SimulatedProcess
 from raytx.orchestrator.testing.simulation.seeded_random import Draw, SeededRandom
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
+from raytx.orchestrator.testing.simulation.storage import InitialState
 from raytx.orchestrator.testing.simulation.waits import EventSender
-from raytx.orchestrator.testing.simulation.workload import flows_of, snapshot_queries
+from raytx.orchestrator.testing.simulation.workload import Workload, flows_of, snapshot_queries
 from raytx.orchestrator.testing.simulation.world import ViolationError
 from raytx.orchestrator.transaction_log import watermark
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-    from raytx.orchestrator.testing.simulation.storage import InitialState
-    from raytx.orchestrator.testing.simulation.workload import Workload
 
 # Simulated time: a transaction that has not ended by then never will.
 HEAL_MS = 400_000
 SLICE_MS = 500
-BOOT_MS = 20
 # About how many messages follow each other until a transaction is decided
 HOPS = 12
 # Longer than a server holds a call that its caller has given up
@@ -121,7 +115,7 @@ def run_schedule(
     violation = None
     try:
         with _limits(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS):
-            _run(cluster, workload, seed)
+            _run(cluster, workload)
     except ViolationError as error:
         violation = cluster.verdict(error)
     cluster.stores.close()
@@ -153,15 +147,13 @@ def _limits(limits: Sequence[tuple[ModuleType, str, float]]) -> Iterator[None]:
             setattr(module, name, value)
 
 
-def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
-    cluster.start_all()
-    cluster.run_until(BOOT_MS)
+def _run(cluster: SimulatedCluster, workload: Workload) -> None:
+    cluster.boot()
     cluster.faulty = True
     cluster.watched = cluster.options.crash > 0
-    _plan_load(cluster, workload, seed)
+    _plan_load(cluster, workload)
     _plan_faults(cluster)
     operator = Operator(cluster)
-    operator.plan()
     if cluster.options.signal:
         EventSender(cluster)
     cluster.run_until(BOOT_MS + cluster.options.phase_ms)
@@ -169,7 +161,7 @@ def _run(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
     operator.resume_all()
     settle(cluster)
     if cluster.options.calm:
-        _run_calm_phase(cluster, workload, seed)
+        _run_calm_phase(cluster, workload)
 
 
 def heal(cluster: SimulatedCluster) -> None:
@@ -186,13 +178,9 @@ def heal(cluster: SimulatedCluster) -> None:
         cluster.plan(0, partial(_follow, cluster))
 
 
-def settle(cluster: SimulatedCluster, limit_ms: int = HEAL_MS) -> None:
-    """Run until every transaction has ended, then check every guarantee.
-
-    Raises:
-        ViolationError: something did not end, or is wrong.
-    """
-    end_ms, asleep_ms = cluster.now_ms + limit_ms, 0
+def settle(cluster: SimulatedCluster) -> None:
+    """Run until every transaction has ended, then check every guarantee."""
+    end_ms, asleep_ms = cluster.now_ms + HEAL_MS, 0
     while not at_rest(cluster):
         asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
         if asleep_ms > SLICE_MS + cluster.options.linger_ms:
@@ -201,7 +189,7 @@ def settle(cluster: SimulatedCluster, limit_ms: int = HEAL_MS) -> None:
             end_ms, asleep_ms = end_ms + asleep_ms, 0
         if cluster.now_ms >= end_ms:
             cluster.violation(
-                "L", f"not at rest {limit_ms} ms after the last fault: {_unfinished(cluster)}"
+                "L", f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}"
             )
         cluster.run_until(cluster.now_ms + SLICE_MS)
     for guarantee, text in findings(cluster):
@@ -263,15 +251,15 @@ def _skip(cluster: SimulatedCluster) -> None:
 
 
 def _unfinished(cluster: SimulatedCluster) -> str:
-    log = cluster.log
-    if log is None or not log.serving:
+    log = cluster.served_log()
+    if log is None:
         return "the log does not serve"
-    open_ = [f"{t} {[one.step for one in e.parked]}" for t, e in log.contents.held().items()]
+    held = [f"{txn} {[one.step for one in entry.parked]}" for txn, entry in log.held().items()]
     waiting = bool(cluster.client and cluster.client.waiting)
-    return f"open: {open_}; locks: {_locks(cluster)}; callers waiting: {waiting}"
+    return f"open: {held}; locks: {_locks(cluster)}; callers waiting: {waiting}"
 
 
-def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
+def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
     """Run more transactions on the recovered cluster, and count their messages."""
     options = cluster.options
     policies = [
@@ -296,7 +284,7 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload, seed: int) ->
     # The first key has been used before
     for number in (0, *range(options.transactions, options.transactions + options.calm)):
         at_ms = cluster.rng.between("calm", 0, CALM_SPREAD_MS)
-        _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
+        _plan_key(cluster, workload, number, at_ms)
     settle(cluster)
 
 
@@ -318,19 +306,19 @@ def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
     return False
 
 
-def _plan_load(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
+def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
     rng, options = cluster.rng, cluster.options
     for number in range(options.transactions):
         at_ms = rng.between("load", 0, options.spread_ms)
-        _plan_key(cluster, workload, f"{seed}-{number}", number, at_ms)
+        _plan_key(cluster, workload, number, at_ms)
     if options.snapshots or options.followers:
-        _plan_bystanders(cluster, workload, seed)
+        _plan_bystanders(cluster, workload)
     if options.driver_dies:
         at_ms = rng.between("driver", 0, options.phase_ms)
-        cluster.plan(at_ms, lambda: _driver_dies(cluster, workload, seed))
+        cluster.plan(at_ms, lambda: _driver_dies(cluster, workload))
 
 
-def _plan_bystanders(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
+def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     """Schedule snapshots and more submits, many of them while a commit is being applied."""
     rng, options = cluster.rng, cluster.options
     queries = snapshot_queries(cluster.app) if options.snapshots else []
@@ -351,7 +339,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload, seed: int) -
                 cluster.plan(0, snapshot)
             if followers:
                 number = followers.pop()
-                _plan_key(cluster, workload, f"{seed}-{number}", number, 0)
+                _plan_key(cluster, workload, number, 0)
 
     cluster.on_stored.append(stored)
     busy_ms = options.spread_ms + HOPS * options.delay_ms
@@ -360,12 +348,10 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload, seed: int) -
         cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
 
 
-def _plan_key(
-    cluster: SimulatedCluster, workload: Workload, key: str, number: int, at_ms: int
-) -> None:
+def _plan_key(cluster: SimulatedCluster, workload: Workload, number: int, at_ms: int) -> None:
     """Schedule a submit, and the requests of other callers with the same key."""
     rng, options = cluster.rng, cluster.options
-    saga = workload.draw_saga(rng, options.mix)
+    key, saga = f"{rng.seed}-{number}", workload.draw_saga(rng, options.mix)
     cluster.plan(at_ms, _submit(cluster, workload, saga, key, number))
     if rng.hits("repeat", options.repeat):
         for _ in range(rng.between("repeats", 1, 4)):
@@ -388,21 +374,20 @@ def _submit(
     return lambda: cluster.client.submit(saga.name, key, payload, cluster.options.deadline_ms)
 
 
-def _driver_dies(cluster: SimulatedCluster, workload: Workload, seed: int) -> None:
+def _driver_dies(cluster: SimulatedCluster, workload: Workload) -> None:
     """Kill the process of all callers; a new one asks again under some of the keys."""
     if not cluster.rng.planned("driver dies"):
         return
     cluster.crash(cluster.client)
     for number in range(cluster.options.transactions):
         if cluster.rng.between("again", 0, 1):
-            cluster.plan(
-                1_000, _submit(cluster, workload, workload.saga, f"{seed}-{number}", number)
-            )
+            key = f"{cluster.rng.seed}-{number}"
+            cluster.plan(1_000, _submit(cluster, workload, workload.saga, key, number))
 
 
 def _plan_faults(cluster: SimulatedCluster) -> None:
     options = cluster.options
-    for kind, count, act in (
+    for kind, count, fault in (
         ("kill", options.kills, _kill),
         ("freeze", options.freezes, _freeze),
         ("zombie", options.zombies, _zombie),
@@ -414,15 +399,7 @@ def _plan_faults(cluster: SimulatedCluster) -> None:
         ("full", int(options.disk_full_ms > 0), _full),
         ("clock", int(options.clock_jump_ms > 0), _clock),
     ):
-        for _ in range(count):
-            at_ms = cluster.rng.between(kind, 0, options.phase_ms)
-            if cluster.rng.planned(kind):
-                cluster.after(at_ms, None, partial(_while_faulty, act, cluster))
-
-
-def _while_faulty(act: Callable[[SimulatedCluster], None], cluster: SimulatedCluster) -> None:
-    if cluster.faulty:
-        act(cluster)
+        cluster.plan_faults(kind, count, partial(fault, cluster))
 
 
 def _someone(cluster: SimulatedCluster, kind: str) -> SimulatedProcess | None:
@@ -437,10 +414,7 @@ def _kill(cluster: SimulatedCluster) -> None:
 
 def _freeze(cluster: SimulatedCluster) -> None:
     if process := _someone(cluster, "frozen"):
-        cluster.freeze(process)
-        cluster.after(
-            cluster.rng.between("frozen for", 50, 6_000), None, lambda: cluster.thaw(process)
-        )
+        cluster.freeze(process, cluster.rng.between("frozen for", 50, 6_000))
 
 
 def _zombie(cluster: SimulatedCluster) -> None:
@@ -449,29 +423,19 @@ def _zombie(cluster: SimulatedCluster) -> None:
     if process is None or process.role in cluster.zombies:
         return
     if cluster.rng.between("zombie frozen", 0, 1):
-        cluster.freeze(process)
-        cluster.after(
-            cluster.rng.between("zombie for", 50, 4_000), None, lambda: cluster.thaw(process)
-        )
+        cluster.freeze(process, cluster.rng.between("zombie for", 50, 4_000))
     cluster.start(process.role)
 
 
 def _cut(cluster: SimulatedCluster) -> None:
     """Cut the connection between two roles, in one direction or both."""
-    roles = [
-        "client",
-        *cluster.stores.names,
-        *(f"shard-{index}" for index in range(cluster.shards)),
-    ]
+    roles = ["client", *cluster.stores.names, *cluster.shard_roles]
     one, other = cluster.rng.pick("cut from", roles), cluster.rng.pick("cut to", roles)
     cut = {(one, other)} | ({(other, one)} if cluster.rng.between("both ways", 0, 1) else set())
     cluster.note("cut", f"{one} to {other}, {len(cut)} ways")
     cluster.cuts |= cut
-    cluster.after(
-        cluster.rng.between("cut for", 100, 4_000),
-        None,
-        lambda: cluster.cuts.difference_update(cut),
-    )
+    repair = partial(cluster.cuts.difference_update, cut)
+    cluster.after(cluster.rng.between("cut for", 100, 4_000), None, repair)
 
 
 def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
@@ -483,8 +447,8 @@ def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
     for process in list(cluster.processes.values()):
         if process.role != spared:
             cluster.crash(process)
-    for index in range(cluster.shards):
-        start = partial(cluster.start_missing, f"shard-{index}")
+    for role in cluster.shard_roles:
+        start = partial(cluster.start_missing, role)
         cluster.after(cluster.rng.between("restart", *RESTART_MS), None, start)
 
 
@@ -512,7 +476,7 @@ def _release(cluster: SimulatedCluster) -> None:
     cluster.bad_release = cluster.options.bad_release
     cluster.note("release", f"flows {cluster.bad_release}")
     _reload(cluster)
-    cluster.after(RESTART_MS[1], None, partial(_while_faulty, _skip, cluster))
+    cluster.after(RESTART_MS[1], None, partial(cluster.while_faulty, partial(_skip, cluster)))
 
 
 def _full(cluster: SimulatedCluster) -> None:
@@ -523,8 +487,7 @@ def _full(cluster: SimulatedCluster) -> None:
 
 
 def _clock(cluster: SimulatedCluster) -> None:
-    cluster.jumped_ms += cluster.options.clock_jump_ms * (
-        1 if cluster.rng.between("clock way", 0, 1) else -1
-    )
+    direction = 1 if cluster.rng.between("clock way", 0, 1) else -1
+    cluster.jumped_ms += direction * cluster.options.clock_jump_ms
     cluster.coverage.clock_jumped(cluster.options.clock_jump_ms)
     cluster.note("clock", f"jumped by {cluster.jumped_ms} ms")

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
-from typing import Any
+from typing import TypeVar
 
-from pydantic import BaseModel
-
-from raytx.actors.runtime.operation import Operation, Refused
-from raytx.actors.runtime.state import State
-from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.records import (
     AppendResult,
     AppendStatus,
@@ -23,18 +19,20 @@ from raytx.orchestrator.core.records import (
     Staged,
     Woken,
 )
+from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster, describe_error
 from raytx.orchestrator.testing.simulation.fault_options import Options
-from raytx.orchestrator.testing.simulation.process import SimulatedProcess
-from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, SLICE_MS
+from raytx.orchestrator.testing.simulation.process import Message
+from raytx.orchestrator.testing.simulation.schedule import SLICE_MS, settle
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
-from raytx.orchestrator.testing.simulation.service import SimulatedService
 from raytx.orchestrator.testing.simulation.storage import InitialState
 from raytx.orchestrator.testing.simulation.workload import Signal
 
 EVERY_ROLE = "*"
+MESSAGE_FAULTS = ("lose", "double", "swap", "late")
+# Longer than every timeout
+LATE_MS = 60_000
 # Shorter delays pass in simulated time, with all their timers and polls
 _SKIP_MS_MIN = 120_000
 _MISTAKES = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.BUILDER_FAILED)
@@ -42,23 +40,67 @@ _MISTAKES = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.BUILDER_FAILED)
 Milestone = Begun | Staged | Woken
 
 
-class ScriptedCluster(SimulatedCluster):
-    """Refuses chosen steps, and reports each start, stage and wake once it is durable.
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """A crash at the n-th point that matches; an empty field matches every point."""
 
-    Args:
-        refusals: by step name, the code with which its service refuses it.
+    role: str
+    when: str
+    nth: int
+    what: str
+    power: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MessageFault:
+    """A fault of the n-th message that matches; an empty field matches every message."""
+
+    fault: str
+    method: str
+    to: str
+    nth: int
+
+
+@dataclass(frozen=True, slots=True)
+class ProviderFault:
+    """A fault of the n-th request that a service's `async def` handlers send."""
+
+    service: str
+    fault: str
+    nth: int
+    after_ms: int
+
+
+Fault = Crash | MessageFault | ProviderFault
+F = TypeVar("F", bound=Fault)
+
+
+class ScriptedCluster(SimulatedCluster):
+    """Injects the given faults and refusals, and reports each durable start, stage and wake.
 
     Attributes:
-        refused: by step name, the number of the last crash point before its first refusal.
+        pending: for each fault, how many more matches it needs.
+        points: the names of the crash points that were passed since the boot.
+        messages: how many were sent since the boot.
         on_milestone: observers, which get the transaction's key and the record.
         mistakes: errors of flows and request builders, each with the length of the trace when the
             log first stored it.
     """
 
-    def __init__(self, initial: InitialState, shards: int, refusals: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        initial: InitialState,
+        faults: Sequence[Fault],
+        refusing: Iterable[str],
+        refusals: Mapping[str, str],
+        shards: int = 1,
+    ) -> None:
         super().__init__(initial, Options(shards=shards, in_doubt_after_ms=2_000), SeededRandom(1))
+        self.service_faults = dict.fromkeys(refusing, FaultSettings(decline=1.0))
         self.refusals = refusals
-        self.refused: dict[str, int] = {}
+        self.pending = {fault: fault.nth for fault in faults}
+        self.points: list[str] = []
+        self.messages = 0
         self.on_milestone: list[Callable[[str, Milestone], None]] = []
         self.mistakes: dict[str, int] = {}
         self._reported: set[tuple[str, type, int]] = set()
@@ -68,9 +110,27 @@ class ScriptedCluster(SimulatedCluster):
         self.on_stored.append(self._note_mistakes)
 
     def boot(self) -> None:
-        self.start_all()
-        self.run_until(BOOT_MS)
+        super().boot()
         self.watched = True
+
+    def finish(self) -> None:
+        """Run until everything has ended, also after late messages, and check every guarantee."""
+        settle(self)
+        if any(isinstance(one, MessageFault) and one.fault == "late" for one in self.pending):
+            self.run_until(self.now_ms + LATE_MS)
+            settle(self)
+
+    def due(self, kind: type[F], matches: Callable[[F], bool]) -> Iterator[F]:
+        """Count a match for each pending fault of a kind, and yield those that happen now."""
+        for fault, left in self.pending.items():
+            if left and isinstance(fault, kind) and matches(fault):
+                self.pending[fault] = left - 1
+                if left == 1:
+                    yield fault
+
+    def provider_fault(self, service: str, _call_ms_max: int) -> tuple[str, int]:
+        found = next(self.due(ProviderFault, lambda one: one.service == service), None)
+        return (found.fault, found.after_ms) if found else ("", 0)
 
     def send_event(self, signal: Signal, after_ms: int = 0) -> None:
         self.plan_by_wall_clock(after_ms, lambda: self.client.signal(signal))
@@ -84,7 +144,7 @@ class ScriptedCluster(SimulatedCluster):
             self.plan(SLICE_MS, self._advance_wall_clock)
         insort(self._alarms, (self.wall_ms + after_ms, action), key=itemgetter(0))
 
-    def kill(self, role: str) -> None:
+    def kill(self, role: str, *, power: bool) -> None:
         """Crash a role, or the whole deployment, as soon as the running process has finished."""
 
         def crash() -> None:
@@ -92,11 +152,45 @@ class ScriptedCluster(SimulatedCluster):
                 if process.role != "client" and role in (process.role, EVERY_ROLE):
                     self.crash(process, "crashed")
 
+        self.power_fails = power
         self.after(0, None, crash)
 
     def app_errors(self) -> list[str]:
         """Also return the errors of flows and request builders whose transactions have ended."""
         return [*self.mistakes, *super().app_errors()]
+
+    def _crashes_at(self, role: str, when: str, what: str) -> bool:
+        def matches(one: Crash) -> bool:
+            return one.role in ("", role) and one.when in ("", when) and one.what in ("", what)
+
+        self.points.append(f"{role} {when} ({what})")
+        crash = next(self.due(Crash, matches), None)
+        if crash is not None:
+            self.power_fails = crash.power
+        return crash is not None
+
+    def _transmit(self, message: Message) -> None:
+        def matches(one: MessageFault) -> bool:
+            return one.method in ("", message.method) and one.to in ("", message.target_role)
+
+        self.messages += self.watched
+        found = next(self.due(MessageFault, matches), None) if self.watched else None
+        if found is None:
+            super()._transmit(message)
+            return
+        self.note(found.fault, f"{message.method} from {message.source.name}")
+        self._may_overtake = True
+        if found.fault == "double":
+            self._deliver_after(1, message)
+            self._deliver_after(3, message)
+        elif found.fault == "late":
+            self._break(message)
+            self.after(LATE_MS, None, partial(self._arrive, message, self._order + 1, late=True))
+        elif found.fault == "swap":
+            self._deliver_after(25, message)
+        else:
+            self.coverage.lost(message.method)
+            self._break(message)
 
     def _note_mistakes(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, _ in records:
@@ -120,50 +214,9 @@ class ScriptedCluster(SimulatedCluster):
             if result.status is not AppendStatus.STORED or not isinstance(record, Milestone):
                 continue
             number = record.stage if isinstance(record, Woken) else getattr(record, "number", 0)
-            # A repeated append has the same result
+            # A retried append has the same result
             if (name := (record.transaction, type(record), number)) not in self._reported:
                 self._reported.add(name)
                 key = self.log.contents.transactions[record.transaction].begun.key
                 for observe in self.on_milestone:
                     observe(key, record)
-
-    def _make_process(self, role: str, number: int) -> SimulatedProcess:
-        if self.refusals and role in self.app.by_service:
-            return _RefusingService(self, role, number)
-        return super()._make_process(role, number)
-
-
-class _RefusingService(SimulatedService):
-    cluster: ScriptedCluster
-
-    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        return {
-            name: _RefusingOperation(**inner.parts(), inner=inner, cluster=self.cluster)
-            for name, inner in super().load_operations(spec).items()
-        }
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _RefusingOperation(Operation):
-    inner: Operation
-    cluster: ScriptedCluster
-
-    async def call_external(
-        self, command: Command, request: BaseModel, result: BaseModel | None = None
-    ) -> Any:
-        # An `async def` handler has its effect here, so the refusal must come first
-        refused = self._refusal(command) if self.is_async else None
-        return refused or await self.inner.call_external(command, request, result)
-
-    def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
-        return self._refusal(command) or self.inner.start(command, state, request, answer)
-
-    def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
-        self.inner.finish(command, state, request, result)
-
-    def _refusal(self, command: Command) -> Refused | None:
-        code = self.cluster.refusals.get(command.step)
-        if code is None or command.kind is not Kind.PREPARE:
-            return None
-        self.cluster.refused.setdefault(command.step, self.cluster.points)
-        return Refused(code, "refused by the test")

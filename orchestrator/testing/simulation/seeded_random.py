@@ -6,6 +6,7 @@ So a choice depends on earlier ones of the same kind only, and adding a new kind
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import cache
 from typing import TypeVar
 from zlib import crc32
 
@@ -15,29 +16,20 @@ Draw = tuple[str, int]
 _RANGE = 1 << 32
 _MASK = (1 << 64) - 1
 # The constants of splitmix64.
-_SEED_FACTOR, _KIND_FACTOR, _NUMBER_FACTOR = (
-    0x9E3779B97F4A7C15,
-    0xBF58476D1CE4E5B9,
-    0x94D049BB133111EB,
-)
+_SEED_FACTOR = 0x9E3779B97F4A7C15
+_KIND_FACTOR = 0xBF58476D1CE4E5B9
+_NUMBER_FACTOR = 0x94D049BB133111EB
 
 
 class SeededRandom:
     """Random choices that follow from the seed alone.
 
-    Args:
-        seed: of the schedule.
-        without: faults that do not happen although the seed has them: how a failing schedule is
-            reduced.
-
-    Attributes:
-        fired: the faults that did happen.
+    `fired` lists the faults that happened. Those in `without` do not happen although the seed has
+    them, which is how a failing schedule is reduced.
     """
 
-    __slots__ = ("_count", "_salt", "_without", "fired")
-
     def __init__(self, seed: int, without: Collection[Draw] = ()) -> None:
-        self._salt = seed * _SEED_FACTOR
+        self.seed, self._salt = seed, seed * _SEED_FACTOR
         self._without = frozenset(without)
         self._count: dict[str, int] = {}
         self.fired: list[Draw] = []
@@ -61,15 +53,12 @@ class SeededRandom:
         return options[self.between(kind, 0, len(options) - 1)]
 
     def shuffled(self, kind: str, items: Sequence[T]) -> list[T]:
-        return [
-            items[index]
-            for _, index in sorted((self.between(kind, 0, _RANGE), i) for i in range(len(items)))
-        ]
+        return sorted(items, key=lambda _: self.between(kind, 0, _RANGE))
 
     def _drawn(self, kind: str) -> int:
         """Return 32 random bits; integer arithmetic gives the same on every machine."""
         number = self._count[kind] = self._count.get(kind, 0) + 1
-        mixed = self._salt + _KINDS[kind] + number * _NUMBER_FACTOR & _MASK
+        mixed = self._salt + _salt_of(kind) + number * _NUMBER_FACTOR & _MASK
         mixed = (mixed ^ mixed >> 30) * _KIND_FACTOR & _MASK
         return ((mixed ^ mixed >> 27) * _NUMBER_FACTOR & _MASK) >> 32
 
@@ -81,12 +70,6 @@ class SeededRandom:
         return True
 
 
-class _Kinds(dict[str, int]):
-    """A large number for each kind of choice."""
-
-    def __missing__(self, kind: str) -> int:
-        number = self[kind] = crc32(kind.encode()) * _KIND_FACTOR
-        return number
-
-
-_KINDS = _Kinds()
+@cache
+def _salt_of(kind: str) -> int:
+    return crc32(kind.encode()) * _KIND_FACTOR

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
-import msgspec
+from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.async_calls import (
@@ -22,9 +23,11 @@ from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.local import operations_of, runner_of
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.query import Query, bind_queries
+from raytx.actors.runtime.query import Query
+from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.service import Service
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision
@@ -32,15 +35,10 @@ from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
-from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, REPLIES
-from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
+from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.process import Message, Network, SimulatedProcess
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
-
-    from raytx.actors.runtime.state import State
 
 # How long a service waits for the answers to its questions about prepared steps
 INQUIRE_MS_MAX = 2_000
@@ -50,7 +48,6 @@ SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
 # One is needed; a shard that is still recovering answers the others with nothing
 INQUIRIES_ASLEEP_MAX = 4
-_INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
@@ -58,15 +55,12 @@ _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 
 
 class SimulatedService(SimulatedProcess, ServiceProcess):
-    """One process of a service.
-
-    Attributes:
-        asked: by running external call, the (transaction, step) that waits for it.
-    """
+    """One process of a service, with checks of the commands that it gets and of its replies."""
 
     def __init__(self, cluster: Network, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
-        self.asked: dict[asyncio.Task[Any], tuple[str, str]] = {}
+        # By running external call, the transaction and step that wait for it
+        self._external_calls: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
         self._serving_ms = 0
         # Flows that a shard has reported as asleep; the service must stop asking about them
@@ -75,11 +69,6 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         # Prepared steps that it has not asked about, and when their last message was answered
         self._held: dict[tuple[str, str], int] = {}
 
-    @property
-    def commands(self) -> list[Command]:
-        """The commands of the batch that runs, or has run last."""
-        return [work.command for work in self.actor._batch] if self.actor else []  # noqa: SLF001
-
     def boot(self) -> None:
         spec = ParticipantSpec(self.role, "", "", "", self.cluster.run, self.settings())
         self.actor = ServiceActor(spec, None, self)
@@ -87,10 +76,14 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         server.put = partial(self._put, server.put)
 
     def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        return _operations(self.cluster.app, spec.name)
+        operations = dict(operations_of(self.cluster.app.by_service[spec.name]))
+        for name, inner in operations.items():
+            if inner.asks or self.cluster.refusals:
+                operations[name] = _SimulatedOperation(**inner.parts(), inner=inner, service=self)
+        return operations
 
     def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
-        return bind_queries(self.cluster.app.by_service[spec.name])
+        return cast("Service", self.cluster.app.by_service[spec.name]).bound_queries
 
     def open_store(self, spec: ParticipantSpec) -> Store:
         return Store(self.cluster.stores.open_service(spec.name))
@@ -113,7 +106,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         if method == "owner":
             # Every inquiry begins with this call
-            self.cluster.coverage.asks()
+            self.cluster.coverage.fire(Failure.INQUIRY)
             self._held = {
                 key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
             }
@@ -123,7 +116,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             commands = batch.commands
             self._asleep.update(batch.asleep)
             self.cluster.coverage.settled(commands)
-            self.loop.call_soon(self._check_lets_sleep, _INQUIRIES.decode(payload))
+            self.loop.call_soon(self._check_lets_sleep, INQUIRIES.decode(payload))
             for command in commands:
                 # Not from here: a violation has to reach the loop, and a task would keep it
                 self.loop.call_soon(self._check_decided, command)
@@ -133,10 +126,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.serving, self._serving_ms = True, self.cluster.now_ms
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
-            self.cluster.coverage.rebuilt()
+            self.cluster.coverage.fire(Failure.SERVICE_REBUILT)
 
     def dying(self, when: str) -> None:
-        self.cluster.coverage.service_dying(self.commands, when)
+        batch = self.actor._batch if self.actor else ()  # noqa: SLF001
+        self.cluster.coverage.service_dying([work.command for work in batch], when)
 
     def arrived(self, request: Message) -> None:
         if request.call.method != "exchange":
@@ -144,15 +138,14 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         batch = COMMANDS.decode(request.body)
         self.cluster.coverage.commanded(batch.commands)
         for command in batch.commands:
-            if self.asked:
-                self.cluster.coverage.arrived_while_asking(command, self.asked.values())
+            key = (command.transaction, command.step)
+            if command.kind is Kind.ROLLBACK and key in self._external_calls.values():
+                self.cluster.coverage.fire(Failure.ROLLBACK_DURING_EXTERNAL_CALL)
             if command.resolved:
                 self.cluster.outside.resolved(self.role, command)
             self._check_decided(command)
         peer = f"{batch.sender}/{batch.incarnation}"
-        sender = self._senders.get(peer)
-        if sender is None:
-            sender = self._senders[peer] = _Sender(batch.incarnation, {})
+        sender = self._senders.setdefault(peer, _Sender(batch.incarnation, {}))
         for command in batch.commands:
             self._arrived(sender, command)
 
@@ -282,25 +275,30 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if reply.attempt != before.command.attempt:
             return False
         if reply.status is Status.YES:
-            # A rollback that came before the answer may be calling outside already
+            # A rollback that came before the answer may be in its external call already
             if key not in self.actor._async_calls:  # noqa: SLF001
                 self._held[key] = self.cluster.now_ms
         elif reply.status is Status.ACK:
             self._held.pop(key, None)
         return True
 
-    def calls_outside(self, task: asyncio.Task[Any], command: Command) -> None:
-        """Note that an external call begins; meanwhile the step is not asked about."""
-        key = (command.transaction, command.step)
-        self.asked[task] = key
+    @contextmanager
+    def external_call(self, command: Command) -> Iterator[None]:
+        """Observe an external call; the service makes no inquiry about its step meanwhile."""
+        cluster, task = self.cluster, asyncio.current_task()
+        assert task is not None
+        key = self._external_calls[task] = (command.transaction, command.step)
         self._held.pop(key, None)
-        if self.cluster.calm is not None:
-            self.loop.call_soon(self.cluster.calm.calls_provider, key)
+        if cluster.calm is not None:
+            self.loop.call_soon(cluster.calm.calls_provider, key)
+        if wrong := cluster.outside.called(self.role, command):
+            self.loop.call_soon(cluster.violation, "X", wrong)
         self.loop.blocks_connections = True
-
-    def called_outside(self, task: asyncio.Task[Any]) -> None:
-        del self.asked[task]
-        self.loop.blocks_connections = bool(self.asked)
+        try:
+            yield
+        finally:
+            del self._external_calls[task]
+            self.loop.blocks_connections = bool(self._external_calls)
 
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
         """Check that after a reply to one shard no other shard of a lower epoch gets any."""
@@ -333,37 +331,38 @@ class _Sender(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SimulatedOperation(Operation):
-    """An operation whose external calls take simulated time, or are never answered."""
+    """An operation whose external calls take simulated time, and which a test may have refuse."""
 
     inner: Operation
+    service: SimulatedService
 
     async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert isinstance(loop, SimulatedLoop)
-        assert isinstance(loop.process, SimulatedService)
-        assert task is not None
-        service, cluster = loop.process, loop.process.cluster
-        service.calls_outside(task, command)
-        try:
-            wrong = cluster.outside.called(service.role, command)
-            if wrong:
-                loop.call_soon(cluster.violation, "X", wrong)
+        # An `async def` handler has its effect here, so the refusal must come first
+        if self.is_async and (refused := self._refusal(command)):
+            return refused
+        cluster = self.service.cluster
+        with self.service.external_call(command):
             if self.is_async:
-                return await _Request(service, self.inner, command, request, result).answer
+                return await _Request(self.service, self.inner, command, request, result).answer
             if cluster.faulty and cluster.rng.hits("hang", cluster.options.hang):
                 await asyncio.sleep(2 * CALL_MS_MAX / 1_000)
             await asyncio.sleep(cluster.rng.between("ask", 1, 900) / 1_000)
             return await self.inner.call_external(command, request)
-        finally:
-            service.called_outside(task)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
-        return self.inner.start(command, state, request, answer)
+        return self._refusal(command) or self.inner.start(command, state, request, answer)
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
         self.inner.finish(command, state, request, result)
+
+    def _refusal(self, command: Command) -> Refused | None:
+        cluster = self.service.cluster
+        if command.kind is not Kind.PREPARE or command.step not in cluster.refusals:
+            return None
+        cluster.refused.add(command.step)
+        return Refused(cluster.refusals[command.step], "refused by the test")
 
 
 class _Request:
@@ -371,9 +370,6 @@ class _Request:
 
     It has its effect when it arrives, whatever has become of the process that sent it. With faults
     it arrives late, twice or never, or its answer is lost.
-
-    Attributes:
-        answer: what the handler returns or raises.
     """
 
     def __init__(
@@ -389,7 +385,7 @@ class _Request:
         self._call = partial(operation.call_external, command, request, result)
         self._key = Call.of(command, undoes_unknown=undoes_unknown(command, result)).request_key
         cluster = service.cluster
-        fault, again_ms = _fault_of(service, operation.call_ms_max)
+        fault, again_ms = cluster.provider_fault(service.role, operation.call_ms_max)
         self._is_answered = fault not in ("late", "lost")
         soon_ms = cluster.rng.between("ask", 1, min(900, operation.call_ms_max))
         if fault != "never":
@@ -421,35 +417,9 @@ class _Request:
             self.answer.set_exception(error)
 
 
-def _fault_of(service: SimulatedService, call_ms_max: int) -> tuple[str, int]:
-    """Return the fault of a service's next request to its provider, "" if it has none.
-
-    The second value says when a late request arrives. That is no longer after it was sent than a
-    call may take.
-    """
-    cluster, rng = service.cluster, service.cluster.rng
-    if cluster.provider_fault_of is not None:
-        return cluster.provider_fault_of(service.role) or ("", 0)
-    if not cluster.faulty or not rng.hits("hang", cluster.options.hang):
-        return "", 0
-    return rng.pick("provider", ("late", "twice", "never", "lost")), rng.between(
-        "ask", 1, call_ms_max
-    )
-
-
 @lru_cache(maxsize=1)
 def _loop() -> VirtualTimeLoop:
     return VirtualTimeLoop()
-
-
-@lru_cache(maxsize=256)
-def _operations(app: App, service: str) -> Mapping[str, Operation]:
-    operations = operations_of(app.by_service[service])
-    return {name: _simulated(one) if one.asks else one for name, one in operations.items()}
-
-
-def _simulated(inner: Operation) -> Operation:
-    return _SimulatedOperation(**inner.parts(), inner=inner)
 
 
 @lru_cache(maxsize=64)

@@ -8,40 +8,33 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
-from raytx.orchestrator.core.messages import Inquiry, OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.core.records import (
-    AppendReply,
-    Decided,
-    Decision,
-    Parked,
-    Record,
-    TakeReply,
-)
+from raytx.orchestrator.core.messages import Inquiry, OutcomeStatus
+from raytx.orchestrator.core.records import Decided, Decision, Parked, Record, TakeReply
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
-from raytx.orchestrator.testing.simulation.calm_phase import APPEND, OUTCOMES, REPLIES, REQUESTS
+from raytx.orchestrator.testing.simulation.calm_phase import (
+    APPEND,
+    APPENDED,
+    INQUIRIES,
+    OUTCOMES,
+    REPLIES,
+    REQUESTS,
+)
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.process import Message, SimulatedProcess
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.coordinator import Coordinator
-
-_INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)
-_APPENDED = msgspec.msgpack.Decoder(AppendReply)
 
 
 class SimulatedShard(SimulatedProcess):
-    """One incarnation of a shard.
-
-    Attributes:
-        appending: records whose append is not answered yet.
-    """
+    """One incarnation of a shard."""
 
     actor: Shard
     # When the coordinator has to be woken next, in simulated time
@@ -50,6 +43,7 @@ class SimulatedShard(SimulatedProcess):
     def boot(self) -> None:
         cluster, index = self.cluster, int(self.role.removeprefix("shard-"))
         self.partitions = range(index, PARTITIONS, cluster.shards)
+        # Records whose append is not answered yet
         self.appending: list[Record] = []
         # Transactions that were undecided after their deadline when the shard took them
         self._overdue: set[str] = set()
@@ -85,7 +79,7 @@ class SimulatedShard(SimulatedProcess):
                     coverage.answered(held[reply.transaction], reply)
         elif method == "append":
             if is_retry:
-                results = zip(self.appending, _APPENDED.decode(answer).results, strict=False)
+                results = zip(self.appending, APPENDED.decode(answer).results, strict=False)
                 coverage.appended_again(results, held, self.actor._now_ms())
             self.appending = []
         elif method == "take":
@@ -111,15 +105,17 @@ class SimulatedShard(SimulatedProcess):
                 coverage.asked_early(keys)
                 return
             if any(partition_of_key(key) not in self.core.epochs for key in keys):
-                coverage.asked_wrongly()
+                coverage.fire(Failure.WRONG_SHARD)
             for cancel in batch.cancels:
-                coverage.cancelling(self.core._open.by_key.get(cancel.key))
+                txn = self.core._open.by_key.get(cancel.key)
+                if txn is not None and txn.deciding is not None:
+                    coverage.fire(Failure.CANCEL_WHILE_DECIDING)
         elif request.method == "inquire" and not self.serving:
             coverage.asked_early(())
         elif request.method == "inquire":
-            for inquiry in _INQUIRIES.decode(request.body):
+            for inquiry in INQUIRIES.decode(request.body):
                 if inquiry.epoch > self.core.epochs.get(partition_of(inquiry.transaction), 0):
-                    coverage.asked_above_its_epoch()
+                    coverage.fire(Failure.INQUIRY_ABOVE_EPOCH)
 
     def answering(self, request: Message, answer: bytes) -> str:
         if request.call.method != "exchange":
@@ -130,7 +126,7 @@ class SimulatedShard(SimulatedProcess):
         self._check_records(effects.records)
         for _, outcome in effects.outcomes:
             if outcome.status in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED):
-                self._check_durable(outcome)
+                self.cluster.check_outcome(outcome)
                 if outcome.applied:
                     self.cluster.check_applied(outcome.transaction)
         if self.cluster.calm is not None:
@@ -161,16 +157,6 @@ class SimulatedShard(SimulatedProcess):
                 "D", f"a service holds {inquiry.transaction}, which is not in the log"
             )
         return alarm
-
-    def _check_durable(self, outcome: OutcomeMessage) -> None:
-        decided = self.cluster.decisions.get(outcome.transaction)
-        committed = outcome.status is OutcomeStatus.COMMITTED
-        if decided is None or (decided.decision is Decision.COMMIT) is not committed:
-            self.cluster.violation(
-                "K",
-                f"a caller gets {outcome.status.name} of {outcome.transaction}, but the durable "
-                f"decision is {decided.decision.name if decided else 'missing'}",
-            )
 
     def _check_records(self, records: Sequence[Record]) -> None:
         for record in records:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import lru_cache
 
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
@@ -180,13 +180,12 @@ def explore(
 def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
     """Return the state of an app after its opening transactions, which run without faults."""
     refuse_own_tables(app.services, NOT_IN_MEMORY)
-    initial: InitialState = empty_journals(app)
-    if on_disk:
-        # Needs APSW, which only the extra `test` installs.
-        from raytx.orchestrator.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
+    if not on_disk:
+        return _opened(empty_journals(app))
+    # Needs APSW, which only the extra `test` installs.
+    from raytx.orchestrator.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
 
-        initial = empty_disks(app)
-    return _opened(initial)
+    return _opened(empty_disks(app))
 
 
 def _opened(initial: InitialState) -> InitialState:
@@ -197,18 +196,14 @@ def _opened(initial: InitialState) -> InitialState:
     cluster.run = "opening"
     with closing(cluster.stores) as stores:
         _submit_opening(cluster, app)
-        return stores.snapshot()
+        return InitialState(app, stores.save(), dict(cluster.decisions), cluster.now_ms)
 
 
 def _submit_opening(cluster: SimulatedCluster, app: App) -> None:
-    cluster.start_all()
-    cluster.run_until(20)
+    cluster.boot()
     for number, (name, data) in enumerate(app.opening):
-        saga = app.saga(name)
-        payload = saga.encode_input(data)
-        cluster.run_as(
-            cluster.client, partial(cluster.client.submit, name, f"opening-{number}", payload, 0)
-        )
+        payload = app.saga(name).encode_input(data)
+        cluster.run_as(cluster.client, cluster.client.submit, name, f"opening-{number}", payload, 0)
         settle(cluster)
         outcome = cluster.answers[-1].outcome
         if outcome.code:

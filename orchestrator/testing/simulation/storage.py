@@ -1,14 +1,14 @@
-"""The durable data of a simulated cluster: a port, journals in memory, and SQL readers."""
-
-# ruff: noqa: ARG002 - `Stores` explains the methods and their arguments
+"""The durable data of a simulated cluster: journals in memory, or the tables of a database."""
 
 from __future__ import annotations
 
+import errno
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
 
 from raytx.actors.runtime.state import decode_value
 from raytx.actors.runtime.store_reader import SnapshotState
@@ -27,127 +27,123 @@ from raytx.orchestrator.storage.tables import (
     StoreError,
     StoreFullError,
 )
+from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.world import World
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 
 
-class Stores(Protocol):
-    """The files of all roles that have one, and the faults of their disks."""
-
-    # The roles that have a file.
-    names: Collection[str]
-    # None where the log is a real database.
-    log_journal: Journal | None
-
-    def open_log(self) -> LogTables:
-        """Open the log's file as its new owner."""
-
-    def open_service(self, name: str) -> ServiceTables:
-        """Open a service's file as its new owner.
-
-        Raises:
-            StoreError: it cannot be opened now.
-        """
-
-    def read_log(self, owner: LogTables | None = None) -> LogContents:
-        """Return the log's transactions, keys and watermark; its owner may have them at hand."""
-
-    def read_service(self, name: str) -> LedgerReader:
-        """Return a reader of a service's file."""
-
-    def history_of(self, name: str) -> Iterator[StepState]:
-        """Yield every state that any step of a service has had, in order, where it is kept."""
-
-    def states_of(self, transaction: str) -> dict[str, str]:
-        """Return the state of a transaction's steps in all ledgers; tombstones may be missing."""
-
-    def read_state(self, name: str) -> dict[str, Any]:
-        """Return a service's committed state."""
-
-    def read_records(self) -> list[StoredRecord]:
-        """Return the log's records in order; only a journal still has those that were purged."""
-
-    def has_written(self, name: str) -> bool:
-        """Return whether a service has written anything, apart from opening its file."""
-
-    def damages(self) -> Iterator[str]:
-        """Yield any corruption of the files themselves."""
-
-    def snapshot(self) -> InitialState:
-        """Return the present state without open transactions, for other clusters to begin with."""
-
-    def close(self) -> None:
-        """Close all files."""
-
-    def died(self, role: str) -> None:
-        """Handle the death of a process, possibly with a loss of power."""
-
-    def fill(self, name: str) -> None:
-        """Fill a disk."""
-
-    def make_room(self, name: str) -> None:
-        """Make room on a disk."""
-
-    def cannot_write(self, name: str) -> bool:
-        """Return whether a process should wait for room; False where it finds out by writing."""
-
-
-class InitialState(Protocol):
+@dataclass(frozen=True, slots=True)
+class InitialState:
     """The durable state of a deployment without open transactions.
 
     Attributes:
-        app: services and sagas.
-        decisions: of the transactions in it.
-        ended_ms: simulated time that has passed.
+        app: its services and sagas.
+        stores: returns stores for one cluster that begin with this state.
+        decisions: the decisions of the transactions that led to it.
+        ended_ms: the simulated time that they took.
     """
 
-    @property
-    def app(self) -> App: ...
-
-    @property
-    def decisions(self) -> Mapping[str, Decided]: ...
-
-    @property
-    def ended_ms(self) -> int: ...
-
-    def stores(self, world: World) -> Stores:
-        """Return stores for one cluster that begin with this state."""
-
-
-@dataclass(frozen=True, slots=True)
-class InitialJournals:
-    """A state in journals."""
-
     app: App
-    entries: Mapping[str, Sequence[Any]]
+    stores: Callable[[World], Stores]
     decisions: Mapping[str, Decided] = field(default_factory=dict)
     ended_ms: int = 0
 
-    def stores(self, world: World) -> Stores:
-        return JournalStores(world, self)
+
+class Stores(ABC):
+    """The stores of the log and the services, and the faults of their disks.
+
+    `names` are the roles that have a store, and `full` those that must wait for disk space.
+    """
+
+    # None where the log is a real database
+    log_journal: Journal | None = None
+
+    def __init__(self, world: World) -> None:
+        self.names = ("log", *world.app.by_service)
+        self.full: set[str] = set()
+        self._world = world
+
+    @abstractmethod
+    def open_log(self) -> LogTables:
+        """Open the log's store as its new owner."""
+
+    @abstractmethod
+    def open_service(self, name: str) -> ServiceTables:
+        """Open a service's store as its new owner; raises `StoreError` if that fails for now."""
+
+    @abstractmethod
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
+        """Return the log's transactions, keys and watermark; its owner may have them at hand."""
+
+    @abstractmethod
+    def read_records(self) -> list[StoredRecord]:
+        """Return the log's records in order; only a journal still has those that were purged."""
+
+    @abstractmethod
+    def read_service(self, name: str) -> LedgerReader: ...
+
+    @abstractmethod
+    def read_state(self, name: str) -> dict[str, Any]: ...
+
+    @abstractmethod
+    def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
+        """Yield the states of a service's steps in order; a database has only the last of each."""
+
+    @abstractmethod
+    def save(self) -> Callable[[World], Stores]:
+        """Return the `InitialState.stores` of the current contents."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it
+        """Return whether a service is known to have written anything since it first opened."""
+        return False
+
+    def damages(self) -> Iterator[str]:
+        """Yield any corruption of the stores themselves."""
+        return iter(())
+
+    def died(self, role: str) -> None:  # noqa: B027 - a server keeps what was committed
+        """Handle the death of a process, possibly with a loss of power."""
+
+    def fill(self, name: str) -> None:
+        self.full.add(name)
+
+    def make_room(self, name: str) -> None:
+        self.full.discard(name)
+
+    def check_room(self, name: str) -> None:
+        if name in self.full:
+            raise StoreFullError(errno.ENOSPC, "no space left on device")
+
+    def _loses_power(self) -> bool:
+        return self._world.faulty and self._world.rng.hits("power", self._world.options.power)
+
+    def _has_disk_error(self, points_per_commit: int) -> bool:
+        probability = self._world.options.disk_error / points_per_commit
+        return self._world.faulty and self._world.rng.hits("disk_error", probability)
 
 
-def empty_journals(app: App) -> InitialJournals:
-    return InitialJournals(app, {"log": (), **{service.name: () for service in app.services}})
+def empty_journals(app: App) -> InitialState:
+    return InitialState(app, partial(JournalStores, dict.fromkeys(("log", *app.by_service), ())))
 
 
-class JournalStores:
+class JournalStores(Stores):
     """Journals in memory: batches are written, synced, and lost."""
 
-    def __init__(self, world: World, initial: InitialJournals) -> None:
-        self.names: Collection[str] = initial.entries.keys()
-        self.journals = {name: Journal(name, entries) for name, entries in initial.entries.items()}
+    def __init__(self, entries: Mapping[str, Sequence[Any]], world: World) -> None:
+        super().__init__(world)
+        self.journals = {name: Journal(name, entries[name]) for name in self.names}
         for journal in self.journals.values():
             journal.at = self._at
-        self.log_journal: Journal | None = self.journals["log"]
-        self._world, self._initial = world, initial
+        self.log_journal = self.journals["log"]
 
     def open_log(self) -> LogTables:
         return MemoryLogTables(self.journals["log"], self._world.run)
 
     def open_service(self, name: str) -> ServiceTables:
-        if self.journals[name].is_full:
-            raise StoreFullError(28, "no space left on device")
+        self.check_room(name)
         return MemoryServiceTables(self.journals[name], self._world.run)
 
     def read_log(self, owner: LogTables | None = None) -> LogContents:
@@ -158,21 +154,9 @@ class JournalStores:
     def read_service(self, name: str) -> LedgerReader:
         return self._world.app.by_service[name].local_reader(self.journals[name])
 
-    def history_of(self, name: str) -> Iterator[StepState]:
-        """Yield every state that any step has had, in the order of writing."""
-        return self._world.app.by_service[name].local_history(self.journals[name])
-
-    def states_of(self, transaction: str) -> dict[str, str]:
-        states: dict[str, str] = {}
-        for name in self._world.app.by_service:
-            mine = {
-                row.step: row.state
-                for row in self.history_of(name)
-                if row.transaction == transaction
-            }
-            # Another execution of a flow may have left a tombstone of that name at another service
-            states |= {step: state for step, state in mine.items() if state != "ROLLED_BACK"}
-        return states
+    def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
+        history = self._world.app.by_service[name].local_history(self.journals[name])
+        return (row for row in history if transaction in (None, row.transaction))
 
     def read_state(self, name: str) -> dict[str, Any]:
         rows = ServiceContents.of(self.journals[name]).state.values()
@@ -184,22 +168,11 @@ class JournalStores:
         return [StoredRecord(sequence, one.at_ms, one.record) for sequence, one in decoded]
 
     def has_written(self, name: str) -> bool:
-        """Return whether a service has written anything, apart from opening its file."""
-        return len(self.journals[name].entries) > len(self._initial.entries[name]) + 2
+        return len(self.journals[name].entries) > len(self.journals[name].beginning) + 2
 
-    def damages(self) -> Iterator[str]:
-        """Yield nothing: a journal cannot be damaged."""
-        return iter(())
-
-    def snapshot(self) -> InitialState:
-        """Return the present state without open transactions, for other clusters to begin with."""
+    def save(self) -> Callable[[World], Stores]:
         entries = {name: tuple(journal.entries) for name, journal in self.journals.items()}
-        return replace(
-            self._initial,
-            entries=entries,
-            decisions=dict(self._world.decisions),
-            ended_ms=self._world.now_ms,
-        )
+        return partial(JournalStores, entries)
 
     def close(self) -> None:
         """Remove the references to the cluster; a journal needs no closing."""
@@ -207,49 +180,37 @@ class JournalStores:
             del journal.at
 
     def died(self, role: str) -> None:
-        """Handle the death of a process, possibly with a loss of power."""
         world, journal = self._world, self.journals[role]
-        if world.faulty and world.rng.hits("power", world.options.power):
-            unsynced = len(journal.entries) - journal.synced
-            world.coverage.power_failed(
-                journal, journal.lose_unsynced(world.rng.between("kept", 0, unsynced))
-            )
+        if self._loses_power():
+            kept = world.rng.between("kept", 0, len(journal.entries) - journal.synced)
+            world.coverage.power_failed(journal, journal.lose_unsynced(kept))
         elif world.power_fails:
             world.coverage.power_failed(journal, journal.lose_unsynced(0))
 
     def fill(self, name: str) -> None:
+        super().fill(name)
         self.journals[name].is_full = True
 
     def make_room(self, name: str) -> None:
+        super().make_room(name)
         self.journals[name].is_full = False
-
-    def cannot_write(self, name: str) -> bool:
-        return self.journals[name].is_full
 
     def _at(self, journal: Journal, point: Point) -> None:
         world = self._world
-        if world.watched:
-            world.point(point.value, journal.name)
-        error = world.options.disk_error
-        if point is Point.SYNC and world.faulty and error and world.rng.hits("disk_error", error):
+        world.point(point.value, journal.name)
+        if point is Point.SYNC and self._has_disk_error(1):
             if world.rng.between("applied", 0, 1):
                 journal.synced = len(journal.entries)
             else:
                 del journal.entries[-1]
-            world.coverage.disk_failed()
-            raise StoreError(5, "input/output error")
+            world.coverage.fire(Failure.FAILED_SYNC)
+            raise StoreError(errno.EIO, "input/output error")
 
 
-class SqlStores(ABC):
-    """The part of `Stores` that reads, through snapshots."""
+class SqlStores(Stores):
+    """Stores in a database, which are read through snapshots."""
 
-    log_journal: Journal | None = None
-
-    def __init__(self, world: World) -> None:
-        self.names: Collection[str] = ("log", *world.app.by_service)
-        self._world = world
-
-    def read_log(self, owner: LogTables | None = None) -> LogContents:
+    def read_log(self, owner: LogTables | None = None) -> LogContents:  # noqa: ARG002
         contents = LogContents()
         with closing(self._read("log")) as sql:
             contents.meta.update(sql.meta)
@@ -262,16 +223,9 @@ class SqlStores(ABC):
     def read_service(self, name: str) -> LedgerReader:
         return self._world.app.by_service[name].reader(self._read(name))
 
-    def history_of(self, name: str) -> Iterator[StepState]:
-        """Yield nothing: a ledger keeps no history."""
-        return iter(())
-
-    def states_of(self, transaction: str) -> dict[str, str]:
-        states: dict[str, str] = {}
-        for name in self._world.app.by_service:
-            with closing(self.read_service(name)) as reader:
-                states |= {row.step: row.state for row in reader.rows(transaction)}
-        return states
+    def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
+        with closing(self.read_service(name)) as reader:
+            return iter([row for row in reader.states() if transaction in (None, row.transaction)])
 
     def read_state(self, name: str) -> dict[str, Any]:
         with closing(self._read(name)) as sql:
@@ -280,10 +234,6 @@ class SqlStores(ABC):
     def read_records(self) -> list[StoredRecord]:
         with closing(LogReader(self._read("log"))) as log:
             return list(log.records())
-
-    def has_written(self, name: str) -> bool:
-        """Return False: that is not known here."""
-        return False
 
     def damages(self) -> Iterator[str]:
         readers = {name: self.read_service(name) for name in self._world.app.by_service}

@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NoReturn
 
-from raytx.orchestrator.core.records import Decided, StoredTransaction
+from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.core.records import Decided, Decision, StoredTransaction
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -33,12 +34,7 @@ class Crashed(BaseException):
 
 
 class ViolationError(Exception):
-    """A guarantee was broken.
-
-    Args:
-        guarantee: its letter (see docs/contributing/verification.md).
-        text: what happened, for a person.
-    """
+    """A guarantee was broken; docs/contributing/verification.md explains their letters."""
 
     def __init__(self, guarantee: str, text: str) -> None:
         super().__init__(f"{guarantee}: {text}")
@@ -59,7 +55,7 @@ class World(ABC):
     power_fails = False
     # Of the process that opened the log's store last
     log_epoch = 0
-    # What is wrong with the release that shards load now: see `Options.bad_release`
+    # The defect of the release that shards load now: see `Options.bad_release`
     bad_release = ""
     # Set during a phase without faults
     calm: CalmPhase | None = None
@@ -79,7 +75,7 @@ class World(ABC):
         # With the code of the refusal; "" if the event was accepted
         self.signals: list[tuple[Signal, str]] = []
         self.snapshots: list[Snapshot] = []
-        # What the serial replay has compared
+        # The number of comparisons by the serial replay, by kind
         self.replayed: Counter[str] = Counter()
         # By service and partition, the epoch and shard that got the last reply
         self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
@@ -98,7 +94,7 @@ class World(ABC):
 
     @abstractmethod
     def point(self, when: str, what: str) -> None:
-        """Pass a point where the running process may crash."""
+        """Pass a point where the running process may crash, if the cluster is `watched`."""
 
     def decided(self, transaction: str, decided: Decided) -> None:
         """Record a durable decision; a transaction never has another one."""
@@ -109,6 +105,17 @@ class World(ABC):
                 f"{transaction} was decided {known.decision.name}, then {decided.decision.name}",
             )
 
+    def check_outcome(self, outcome: OutcomeMessage) -> None:
+        """Check that an outcome reports the durable decision."""
+        decided = self.decisions.get(outcome.transaction)
+        committed = outcome.status is OutcomeStatus.COMMITTED
+        if decided is None or (decided.decision is Decision.COMMIT) is not committed:
+            self.violation(
+                "K",
+                f"a caller gets {outcome.status.name} of {outcome.transaction}, but the durable "
+                f"decision is {decided.decision.name if decided else 'missing'}",
+            )
+
     def record_answer(self, answer: Answer) -> None:
         outcome = answer.outcome
         self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
@@ -116,11 +123,7 @@ class World(ABC):
         self.answers.append(answer)
 
     def violation(self, guarantee: str, text: str) -> NoReturn:
-        """End the run: a guarantee was broken.
-
-        Raises:
-            ViolationError: always.
-        """
+        """End the run by raising `ViolationError`."""
         self.note("VIOLATION", f"{guarantee}: {text}")
         raise ViolationError(guarantee, text)
 
