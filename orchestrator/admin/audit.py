@@ -27,14 +27,14 @@ from raytx.orchestrator.admin.audit_rules import (
     plan_of,
     rows_of,
 )
+from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import FlowRecords, Resolved, State, StoredTransaction
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
@@ -142,12 +142,7 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
     Raises:
         DefiniteError: E_DATA_DIR if there is no data; E_STORE_REFUSED if a database is unreadable.
     """
-    place = place_at(data_dir)
-    if not place.exists():
-        raise DefiniteError(
-            ErrorCode.DATA_DIR,
-            f"{place.data}: no deployment ever ran there; name its data directory with --data",
-        )
+    place = existing(data_dir)
     # Added to the app after its last start
     absent = {name for name in app.by_service if not place.has_service(name)}
     # A decision is durable before any commit or rollback is sent, and a Begun record before any
@@ -156,13 +151,13 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
     # is normal while transactions run; reading the log also before the ledgers tells how far ahead
     # it may be. With the deployment down, both readings are the same.
     with ExitStack() as stack:
-        earlier = stack.enter_context(closing(LogReader(place.read_log())))
+        earlier = stack.enter_context(open_log(place))
         ledgers = {
             name: stack.enter_context(closing(service.reader(place.read_service(name))))
             for name, service in app.by_service.items()
             if name not in absent
         }
-        later = stack.enter_context(closing(LogReader(place.read_log())))
+        later = stack.enter_context(open_log(place))
         report = audit_snapshots(app, earlier, ledgers, later, progress)
     report.left_out += [f"service {name!r}: it has no database yet" for name in sorted(absent)]
     report.losses = place.losses()

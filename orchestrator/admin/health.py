@@ -8,11 +8,11 @@ import shutil
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.core.records import Pause
@@ -22,7 +22,6 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
-from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
 FREE_BYTES_MIN = 1 << 30
@@ -71,7 +70,7 @@ def observe(
 ) -> Observed:
     now_ms = time.time_ns() // 1_000_000
     try:
-        with closing(LogReader(place.read_log())) as log:
+        with open_log(place) as log:
             backlog, pauses = log.backlog(now_ms), log.pauses()
         losses = place.losses()
     except IndefiniteError as error:

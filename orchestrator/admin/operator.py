@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import time
-from contextlib import closing
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.client.handle import OutcomeKind
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.core.records import Act, Pauses, StoredTransaction
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    invalid_input,
+    unreachable_error,
+)
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
@@ -84,7 +90,7 @@ class Operator:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
         """
-        with closing(LogReader(self._place.read_log())) as log:
+        with open_log(self._place) as log:
             if isinstance(selection, TransactionQuery):
                 selection = correct_names(
                     selection, log, lambda: names_of(self._client.deployment.app)
@@ -181,7 +187,7 @@ class Operator:
 
     def pauses(self) -> Pauses:
         """Return what is paused, by whom and why."""
-        with closing(LogReader(self._place.read_log())) as log:
+        with open_log(self._place) as log:
             return log.pauses()
 
     def acts(self, transaction: str | None = None, limit: int = 100) -> list[StoredAct]:
@@ -191,7 +197,7 @@ class Operator:
             transaction: restricts the result to one transaction; "" selects pauses and resumes.
             limit: the maximum number of actions.
         """
-        with closing(LogReader(self._place.read_log())) as log:
+        with open_log(self._place) as log:
             return log.acts(transaction, limit)
 
     def _act(
@@ -287,9 +293,7 @@ class Operator:
     def _call(self, actor: str, method: str, payload: bytes) -> bytes:
         (answer,) = self._client.deployment.ask([(actor, method, payload)], self._timeout_s)
         if answer is None:
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"{actor} did not answer: run the command again"
-            )
+            raise unreachable_error(f"{actor} did not answer: run the command again")
         return answer
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
 from raytx.orchestrator.core.flow_progress import logged_answers
 from raytx.orchestrator.core.messages import FlowWait
@@ -230,7 +231,7 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
             E_STORE_REFUSED if the log is unreadable.
     """
     notes: list[str] = []
-    with closing(LogReader(place_at(data_dir).read_log())) as log:
+    with open_log(place_at(data_dir)) as log:
         transaction = _identified(log, transaction, notes)
     with ExitStack() as stack:
         # The log is read last: it then has the cause of every row in the ledgers.
@@ -239,7 +240,7 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
             name: stack.enter_context(closing(reader))
             for name, reader in _open_ledgers(place, app, notes)
         }
-        log = stack.enter_context(closing(LogReader(place.read_log())))
+        log = stack.enter_context(open_log(place))
         return join_timeline(app, log, ledgers, transaction, notes)
 
 

@@ -1,37 +1,32 @@
 """`raytx backup` and `raytx copy`: copy the data of a deployment to another location."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 import typer
 from rich.text import Text
 
+from raytx.orchestrator.admin.audit import AuditReport
+from raytx.orchestrator.admin.backup import (
+    Backup,
+    back_up,
+    copy_deployment,
+    own_tables_of,
+    unfinished_backups,
+)
+from raytx.orchestrator.admin.deployed import existing, import_app
 from raytx.orchestrator.admin.number_text import plural, size
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import (
-    DATA_DEFAULT,
-    AppPath,
-    Data,
-    Json,
-    existing,
-    import_app,
-    parse_data,
-)
-from raytx.orchestrator.cli.output import Typed, print_note, print_result, report_errors
+from raytx.orchestrator.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, parse_data
+from raytx.orchestrator.cli.output import Typed, print_note, print_result
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.admin.audit import AuditReport
-    from raytx.orchestrator.admin.backup import Backup
 
 
 def backup(
@@ -47,31 +42,26 @@ def backup(
 
     Example: raytx backup /backups/orders-monday --data orders
     """
-    from raytx.orchestrator.admin.backup import back_up, unfinished_backups  # noqa: PLC0415
+    place = existing(data)
+    to = to.expanduser().resolve()
+    for path in unfinished_backups(to.parent):
+        print_note(f"{path} was left behind by an interrupted backup: delete it")
+    left_out = _left_out(place)
+    with interrupted_by_sigterm(), output.progress_bar() as progress:
 
-    with report_errors(as_json=as_json):
-        place = existing(data)
-        to = to.expanduser().resolve()
-        for path in unfinished_backups(to.parent):
-            print_note(f"{path} was left behind by an interrupted backup: delete it")
-        left_out = _left_out(place)
-        with interrupted_by_sigterm(), output.progress_bar() as progress:
-            made = back_up(
-                place,
-                to,
-                lambda name, done, total: progress(f"{name}, MiB", done >> 20, total >> 20),
-                left_out,
-            )
-        print_result(
-            {"backup": str(to), **msgspec.to_builtins(made)}, _text(made, to), as_json=as_json
-        )
+        def report(name: str, done: int, total: int) -> None:
+            progress(f"{name}, MiB", done >> 20, total >> 20)
+
+        made = back_up(place, to, report, left_out)
+    print_result({"backup": str(to), **msgspec.to_builtins(made)}, _text(made, to), as_json=as_json)
 
 
 def _left_out(place: Place) -> list[str]:
-    from raytx.orchestrator.admin.backup import own_tables_of  # noqa: PLC0415
 
     try:
-        return own_tables_of(import_app(place, None, "")) if place.is_shared else []
+        return (
+            own_tables_of(import_app(place, app_path(place, None, ""))) if place.is_shared else []
+        )
     except DefiniteError:
         # A backup must work on a machine without the app's packages
         return ["the tables of any SqlService (the app cannot be imported)"]
@@ -131,19 +121,14 @@ def copy(
 
     Example: raytx copy orders postgresql://shop@db/orders
     """
-    from raytx.orchestrator.admin.backup import copy_deployment  # noqa: PLC0415
-
-    with report_errors(as_json=as_json), interrupted_by_sigterm():
+    with interrupted_by_sigterm():
         place = existing(source)
         Typed.data = place.data
         if app is None and place.record() is None:
             raise config_error(f"--app: {place.data} does not name an app; the audit needs one")
+        deployed = import_app(place, app_path(place, app, ""))
         made = copy_deployment(
-            place,
-            place_at(target),
-            import_app(place, app, ""),
-            print_note,
-            tables_match=tables_match,
+            place, place_at(target), deployed, print_note, tables_match=tables_match
         )
         text = (
             f"from {made.source}: {_audited(made.before)}\n"

@@ -1,14 +1,13 @@
 """`raytx doctor`: whether this machine can run a deployment, and what to do where it cannot."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
-from raytx.orchestrator.cli.output import EXIT_BAD, print_result
-from raytx.orchestrator.doctor import Finding, Health
+from raytx.orchestrator.cli.output import EXIT_BAD, make_table, print_result
+from raytx.orchestrator.doctor import Health
 from raytx.orchestrator.doctor.database import examine_database
 from raytx.orchestrator.doctor.machine import Machine, examine
 from raytx.orchestrator.errors import RaytxError
@@ -49,11 +48,11 @@ def doctor(
 
         findings += examine_cluster(place, address)
     failed = any(finding.health is Health.BAD for finding in findings)
-    result: dict[str, Any] = {
-        "ok": not failed,
-        "checks": [finding._asdict() for finding in findings],
-    }
-    print_result(result, findings_table(findings), as_json=as_json)
+    result = {"ok": not failed, "checks": [one._asdict() for one in findings]}
+    rows = [
+        (one.check, Text(one.health, _STYLES[one.health]), one.found, one.do) for one in findings
+    ]
+    print_result(result, make_table("check", "", "found", "what to do", rows=rows), as_json=as_json)
     raise typer.Exit(EXIT_BAD if failed else 0)
 
 
@@ -64,17 +63,3 @@ def _cluster_of(place: Place) -> str:
         # Another check reports that
         return ""
     return record.address if record is not None and record.on_cluster else ""
-
-
-def findings_table(findings: list[Finding]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for header in ("check", "", "found", "what to do"):
-        table.add_column(header, overflow="fold")
-    for finding in findings:
-        table.add_row(
-            Text(finding.check),
-            Text(finding.health, _STYLES[finding.health]),
-            Text(finding.found),
-            Text(finding.do),
-        )
-    return table

@@ -1,11 +1,9 @@
 """`raytx up`, `reload` and `down`: start, restart and stop a deployment."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -20,24 +18,19 @@ from raytx.orchestrator.cli.options import (
     app_path,
     cluster_folder,
 )
-from raytx.orchestrator.cli.output import (
-    EXIT_BAD,
-    complete_commands,
-    print_note,
-    print_result,
-    report_errors,
-)
+from raytx.orchestrator.cli.output import EXIT_BAD, print_note, print_result
 from raytx.orchestrator.core.settings import LogLevel, Settings, make_settings
 from raytx.orchestrator.deploy import start_stop
+from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
+from raytx.orchestrator.deploy.drain import DrainReport
+from raytx.orchestrator.deploy.drain import drain as drain_deployment
+from raytx.orchestrator.deploy.reload import reload_code
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.deploy.drain import DrainReport
 
 Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of shards.")]
 Address = Annotated[
@@ -57,6 +50,7 @@ Assignments = Annotated[
 ]
 DRAIN_S_DEFAULT = 60.0
 _LISTED_MAX = 20
+_LEFT_FIELDS = ("transaction", "saga", "version", "state")
 
 
 def up(
@@ -79,41 +73,38 @@ def up(
 
     Example: raytx up --data orders --app shop.orders:app --shards 2
     """
-    with report_errors(as_json=as_json):
-        place = place_at(data)
-        folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
-        app_was_chosen = app is not None or place.record() is not None
-        settings = parse_settings(
-            setting or [], place.settings(), shards=shards, log_level=log_level
+    place = place_at(data)
+    folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
+    app_was_chosen = app is not None or place.record() is not None
+    settings = parse_settings(setting or [], place.settings(), shards=shards, log_level=log_level)
+    path = app_path(place, app, str(context.obj))
+    code = "" if app or folder else add_deployed_code(place, path)
+    if code:
+        print_note(f"{path} is not found here: running the copy in {place.path}/code")
+    began_s = time.monotonic()
+    with output.progress_messages() as progress:
+        record, supervisor = start_stop.bring_up(
+            place,
+            path,
+            settings,
+            code=code,
+            working_dir=folder,
+            address=address,
+            dashboard=dashboard,
+            foreground=foreground,
+            progress=progress,
         )
-        path = app_path(place, app, str(context.obj))
-        code = "" if app or folder else add_deployed_code(place, path)
-        if code:
-            print_note(f"{path} is not found here: running the copy in {place.path}/code")
-        began_s = time.monotonic()
-        with output.progress_messages() as progress:
-            record, supervisor = start_stop.bring_up(
-                place,
-                path,
-                settings,
-                code=code,
-                working_dir=folder,
-                address=address,
-                dashboard=dashboard,
-                foreground=foreground,
-                progress=progress,
-            )
-        result = output.deployment_json(record, place.data) | {
-            "seconds": round(time.monotonic() - began_s, 2)
-        }
-        print_result(result, output.deployment_text(record, place.data), as_json=as_json)
-        if not app_was_chosen:
-            print_note(
-                f"this is the example shop, {context.obj}; to deploy your own app, "
-                "give --app MODULE:ATTRIBUTE and another --data directory"
-            )
-        if foreground:
-            raise typer.Exit(start_stop.forward_signals(supervisor))
+    result = output.deployment_json(record, place.data) | {
+        "seconds": round(time.monotonic() - began_s, 2)
+    }
+    print_result(result, output.deployment_text(record, place.data), as_json=as_json)
+    if not app_was_chosen:
+        print_note(
+            f"this is the example shop, {context.obj}; to deploy your own app, "
+            "give --app MODULE:ATTRIBUTE and another --data directory"
+        )
+    if foreground:
+        raise typer.Exit(start_stop.forward_signals(supervisor))
 
 
 def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) -> Settings:
@@ -152,21 +143,18 @@ def reload(
 
     Example: raytx reload --data orders
     """
-    with report_errors(as_json=as_json):
-        from raytx.orchestrator.deploy.reload import reload_code  # noqa: PLC0415
-
-        place = place_at(data)
-        running = place.running()
-        folder = cluster_folder(working_dir, on_cluster=running is None or running.on_cluster)
-        with output.progress_messages() as progress:
-            record = reload_code(place, progress, folder)
-        result = {"data": place.data, "reloaded": record is not None}
-        text = (
-            f"the deployment on {place.data} runs the new code"
-            if record
-            else f"the code has not changed; the deployment on {place.data} was not restarted"
-        )
-        print_result(result, text, as_json=as_json)
+    place = place_at(data)
+    running = place.running()
+    folder = cluster_folder(working_dir, on_cluster=running is None or running.on_cluster)
+    with output.progress_messages() as progress:
+        record = reload_code(place, progress, folder)
+    result = {"data": place.data, "reloaded": record is not None}
+    text = (
+        f"the deployment on {place.data} runs the new code"
+        if record
+        else f"the code has not changed; the deployment on {place.data} was not restarted"
+    )
+    print_result(result, text, as_json=as_json)
 
 
 def down(
@@ -198,11 +186,10 @@ def down(
 
     Example: raytx down --drain --timeout 60
     """
-    with report_errors(as_json=as_json):
-        place = place_at(data)
-        with output.progress_messages() as progress:
-            report = _drain(place, timeout, progress) if drain else None
-            stopped = start_stop.bring_down(place, progress)
+    place = place_at(data)
+    with output.progress_messages() as progress:
+        report = _drain(place, timeout, progress) if drain else None
+        stopped = start_stop.bring_down(place, progress)
     text = f"stopped the deployment on {place.data}" if stopped else f"nothing runs on {place.data}"
     result: dict[str, Any] = {"data": place.data, "stopped": stopped}
     if report is not None:
@@ -218,12 +205,10 @@ def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> D
     if record is None:
         return None
     start_stop.refuse_embedded(place, record)
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-    from raytx.orchestrator.deploy.drain import drain  # noqa: PLC0415
 
     deployment = attach(place.path)
     try:
-        return drain(deployment, timeout_s, progress)
+        return drain_deployment(deployment, timeout_s, progress)
     finally:
         deployment.stop()
 
@@ -232,15 +217,7 @@ def _report_json(report: DrainReport) -> dict[str, Any]:
     return {
         "complete": report.complete,
         "seconds": report.seconds,
-        "left": [
-            {
-                "transaction": one.transaction,
-                "saga": one.saga,
-                "version": one.version,
-                "state": one.state,
-            }
-            for one in report.left
-        ],
+        "left": [{name: getattr(one, name) for name in _LEFT_FIELDS} for one in report.left],
         "parked": [one.transaction for one in report.parked],
         "sleeping": report.sleeping,
     }
@@ -259,11 +236,10 @@ def _report_lines(report: DrainReport) -> list[str]:
         for one in report.left[:_LISTED_MAX]
     ]
     if len(report.left) > _LISTED_MAX:
-        more = f"  and {len(report.left) - _LISTED_MAX} more (`raytx list --state open`)"
-        lines.append(complete_commands(more))
+        lines.append(f"  and {len(report.left) - _LISTED_MAX} more (`raytx list --state open`)")
     if report.parked:
-        need = f"{len(report.parked)} parked transactions need an operator (`raytx list --parked`)"
-        lines.append(complete_commands(need))
+        need = f"{len(report.parked)} parked transactions need an operator"
+        lines.append(f"{need} (`raytx list --parked`)")
     if report.sleeping:
         lines.append(f"sleeping flows: {report.sleeping:,}; they can wake after the next start")
-    return lines
+    return [output.complete_commands(line) for line in lines]

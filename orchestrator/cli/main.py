@@ -12,6 +12,7 @@ from raytx.orchestrator.cli.backup import backup, copy
 from raytx.orchestrator.cli.doctor import doctor
 from raytx.orchestrator.cli.lifecycle import down, parse_settings, reload, up
 from raytx.orchestrator.cli.operate import acts, cancel, pause, resolve, resume, retry
+from raytx.orchestrator.cli.options import as_command
 from raytx.orchestrator.cli.prove import prove
 from raytx.orchestrator.cli.query import query
 from raytx.orchestrator.cli.show import show
@@ -55,7 +56,7 @@ def build_cli(default_app: str) -> typer.Typer:
 
     for panel, commands in _PANELS.items():
         for name, command in commands.items():
-            cli.command(name, rich_help_panel=panel)(command)
+            cli.command(name, rich_help_panel=panel)(as_command(command))
     return cli
 
 

@@ -5,27 +5,34 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 import msgspec
 import typer
 from msgspec.structs import replace
 from rich.text import Text
 
+from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.admin.operator import ActionResult, Operator, Selection, with_defaults
+from raytx.orchestrator.admin.operator import (
+    TIMEOUT_S,
+    ActionResult,
+    Operator,
+    Selection,
+    with_defaults,
+)
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
-    SECONDS_MAX,
+    AnswerTimeout,
     Data,
     Filters,
     Json,
     TransactionId,
-    existing,
-    with_filters,
+    open_client,
+    option,
 )
 from raytx.orchestrator.cli.output import (
     EXIT_BAD,
@@ -33,7 +40,6 @@ from raytx.orchestrator.cli.output import (
     make_table,
     print_note,
     print_result,
-    report_errors,
 )
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.storage.engines import place_at
@@ -46,24 +52,32 @@ from raytx.orchestrator.transaction_log.names import (
     unknown_code_hint,
 )
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
-from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 
-Reason = Annotated[
-    str, typer.Option("--reason", metavar="TEXT", help="Reason, stored with the action.")
-]
-Who = Annotated[
-    str | None,
-    typer.Option("--who", metavar="NAME", help="Operator's name. Defaults to user@host."),
-]
-Timeout = Annotated[
-    float,
-    typer.Option("--timeout", min=0.1, max=SECONDS_MAX, help="Seconds to wait for the result."),
-]
-PausedSaga = Annotated[str | None, typer.Option("--saga", metavar="NAME", help="Name of a saga.")]
-PausedService = Annotated[
-    str | None, typer.Option("--service", metavar="NAME", help="Name of a service.")
-]
+Reason = Annotated[str, option("TEXT", "Reason, stored with the action.")]
+
+
+Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
+PausedSaga = Annotated[str | None, option("NAME", "Name of a saga.")]
+PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Acting:
+    """The options of every operator action."""
+
+    data: Data = DATA_DEFAULT
+    who: Who = None
+    timeout: AnswerTimeout = TIMEOUT_S
+
+    @property
+    def name(self) -> str:
+        return self.who or default_operator()
+
+    @contextmanager
+    def operator(self) -> Iterator[Operator]:
+        with open_client(self.data) as client:
+            yield Operator(client, self.timeout)
 
 
 def _bulk_command(name: str, about: str) -> Callable[..., None]:
@@ -76,7 +90,6 @@ def _bulk_command(name: str, about: str) -> Callable[..., None]:
             ),
         ] = None,
         *,
-        data: Data = DATA_DEFAULT,
         filters: Filters,
         limit: Annotated[
             int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")
@@ -88,26 +101,23 @@ def _bulk_command(name: str, about: str) -> Callable[..., None]:
             bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")
         ] = False,
         reason: Reason = "",
-        who: Who = None,
-        timeout: Timeout = 30.0,
+        acting: Acting,
         as_json: Json = False,
     ) -> None:
-        with report_errors(as_json=as_json):
-            selection = _selection(ids, filters, limit)
-            with _operator(data, timeout) as operator:
-                if isinstance(selection, TransactionQuery) and selection.code:
-                    _note_unknown_code(place_at(data), selection)
-                if name == "cancel":
-                    _note_omitted_sleepers(operator, selection)
-                act = partial(getattr(operator, name), who=who or default_operator(), reason=reason)
-                if not (dry_run or yes or ids):
-                    selection = _confirmed(name, act(selection, dry_run=True))
-                results = act(selection, dry_run=dry_run)
-            _print_results(results, as_json=as_json)
-        raise typer.Exit(exit_code(results))
+        selection = _selection(ids, filters, limit)
+        with acting.operator() as operator:
+            if isinstance(selection, TransactionQuery) and selection.code:
+                _note_unknown_code(place_at(acting.data), selection)
+            if name == "cancel":
+                _note_omitted_sleepers(operator, selection)
+            act = partial(getattr(operator, name), who=acting.name, reason=reason)
+            if not (dry_run or yes or ids):
+                selection = _confirmed(name, act(selection, dry_run=True))
+            results = act(selection, dry_run=dry_run)
+        _exit_with(results, as_json=as_json)
 
     command.__doc__ = about
-    return with_filters(command)
+    return command
 
 
 retry = _bulk_command(
@@ -135,15 +145,8 @@ def resolve(
     transaction: TransactionId,
     step: Annotated[str, typer.Argument(metavar="STEP", help="The parked step.")],
     *,
-    reason: Annotated[
-        str,
-        typer.Option(
-            "--reason", metavar="TEXT", help="What you did manually; stored with the action."
-        ),
-    ],
-    data: Data = DATA_DEFAULT,
-    who: Who = None,
-    timeout: Timeout = 30.0,
+    reason: Annotated[str, option("TEXT", "What you did manually; stored with the action.")],
+    acting: Acting,
     as_json: Json = False,
 ) -> None:
     """Mark a parked step as done after you have committed it or rolled it back by hand.
@@ -152,25 +155,17 @@ def resolve(
 
     Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
     """
-    with report_errors(as_json=as_json):
-        with _operator(data, timeout) as operator:
-            result = operator.resolve(
-                transaction, step, who=who or default_operator(), reason=reason
-            )
-        _print_results([result], as_json=as_json)
-    raise typer.Exit(exit_code([result]))
+    with acting.operator() as operator:
+        result = operator.resolve(transaction, step, who=acting.name, reason=reason)
+    _exit_with([result], as_json=as_json)
 
 
 def pause(
     *,
-    reason: Annotated[
-        str, typer.Option("--reason", metavar="TEXT", help="Reason, shown to rejected callers.")
-    ],
+    reason: Annotated[str, option("TEXT", "Reason, shown to rejected callers.")],
     saga: PausedSaga = None,
     service: PausedService = None,
-    data: Data = DATA_DEFAULT,
-    who: Who = None,
-    timeout: Timeout = 30.0,
+    acting: Acting,
     as_json: Json = False,
 ) -> None:
     """Reject new transactions of a saga, or those that need a service, until `raytx resume`.
@@ -179,12 +174,7 @@ def pause(
 
     Example: raytx pause --service payment --reason "the bank is being migrated"
     """
-    with report_errors(as_json=as_json), _operator(data, timeout) as operator:
-        who = who or default_operator()
-        changed = operator.pause(saga=saga, service=service, who=who, reason=reason)
-    text = f"{_target(saga, service)} {'is' if changed else 'was already'} paused"
-    result = {"saga": saga, "service": service, "paused": True, "changed": changed}
-    print_result(result, text, as_json=as_json)
+    _set_paused(acting, saga, service, reason, paused=True, as_json=as_json)
 
 
 def resume(
@@ -192,21 +182,14 @@ def resume(
     saga: PausedSaga = None,
     service: PausedService = None,
     reason: Reason = "",
-    data: Data = DATA_DEFAULT,
-    who: Who = None,
-    timeout: Timeout = 30.0,
+    acting: Acting,
     as_json: Json = False,
 ) -> None:
     """Resume a paused saga or service.
 
     Example: raytx resume --service payment
     """
-    with report_errors(as_json=as_json), _operator(data, timeout) as operator:
-        who = who or default_operator()
-        changed = operator.resume(saga=saga, service=service, who=who, reason=reason)
-    text = f"{_target(saga, service)} {'is resumed' if changed else 'was not paused'}"
-    result = {"saga": saga, "service": service, "paused": False, "changed": changed}
-    print_result(result, text, as_json=as_json)
+    _set_paused(acting, saga, service, reason, paused=False, as_json=as_json)
 
 
 def acts(
@@ -224,7 +207,7 @@ def acts(
 
     Example: raytx acts --limit 20
     """
-    with report_errors(as_json=as_json), closing(LogReader(existing(data).read_log())) as log:
+    with open_log(existing(data)) as log:
         found = log.acts(transaction and log.identify(transaction, "ID"), limit)
     plain = [_action_json(one) for one in found]
     table = make_table("time", "who", "action", "on", "step", "reason")
@@ -252,13 +235,21 @@ def exit_code(results: list[Any]) -> int:
     return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
 
 
-@contextmanager
-def _operator(data: Path, timeout_s: float) -> Iterator[Operator]:
-    from raytx.orchestrator.client.client import Client  # noqa: PLC0415
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-    with Client(attach(data)) as client:
-        yield Operator(client, timeout_s)
+def _set_paused(
+    acting: Acting,
+    saga: str | None,
+    service: str | None,
+    reason: str,
+    *,
+    paused: bool,
+    as_json: bool,
+) -> None:
+    with acting.operator() as operator:
+        change = operator.pause if paused else operator.resume
+        changed = change(saga=saga, service=service, who=acting.name, reason=reason)
+    result = {"saga": saga, "service": service, "paused": paused, "changed": changed}
+    new, old = ("is paused", "was already paused") if paused else ("is resumed", "was not paused")
+    print_result(result, f"{_target(saga, service)} {new if changed else old}", as_json=as_json)
 
 
 def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection:
@@ -295,7 +286,7 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
 
 
 def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
-    with closing(LogReader(place.read_log())) as log:
+    with open_log(place) as log:
         query = correct_names(query, log, lambda: deployed_names(place))
         print_note(unknown_code_hint(query.code, log))
 
@@ -309,24 +300,12 @@ def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
         print_note("sleeping flows also match, but are not selected: use --sleeping to cancel them")
 
 
-def _print_results(results: list[ActionResult], *, as_json: bool) -> None:
-    rows = (
-        (
-            one.transaction,
-            one.saga,
-            one.state,
-            one.done.replace("_", " "),
-            one.code,
-            redact(one.message),
-        )
-        for one in results
-    )
-    table = make_table(
-        "transaction", "saga", "state before", "result", "code", "message", rows=rows
-    )
+def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
+    table = make_table("transaction", "saga", "state before", "result", "code", "message")
+    for one in results:
+        done, message = one.done.replace("_", " "), redact(one.message)
+        table.add_row(*map(Text, (one.transaction, one.saga, one.state, done, one.code, message)))
     plain = [redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in results]
-    print_result(
-        {"counts": Counter(one.done for one in results), "transactions": plain},
-        table if results else "no matching transactions",
-        as_json=as_json,
-    )
+    result = {"counts": Counter(one.done for one in results), "transactions": plain}
+    print_result(result, table if results else "no matching transactions", as_json=as_json)
+    raise typer.Exit(exit_code(results))

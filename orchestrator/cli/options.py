@@ -6,16 +6,16 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from raytx.orchestrator.cli.output import Typed, print_note, report_errors
-from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
@@ -78,6 +78,9 @@ WorkingDir = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON on stdout instead of text.")]
+AnswerTimeout = Annotated[
+    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for the answer.")
+]
 ActorTimeout = Annotated[
     float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
 ]
@@ -86,7 +89,8 @@ TransactionId = Annotated[
 ]
 
 
-def _filter(metavar: str, about: str) -> Any:
+def option(metavar: str, about: str) -> Any:
+    """Declare an option whose value the help calls `metavar`."""
     return typer.Option(metavar=metavar, help=about)
 
 
@@ -94,13 +98,13 @@ def _filter(metavar: str, about: str) -> Any:
 class Filters:
     """The options that select transactions in `list`, `watch`, `retry` and `cancel`."""
 
-    state: Annotated[str | None, _filter("STATE", f"{', '.join(STATES)}, or open (not ended).")] = (
+    state: Annotated[str | None, option("STATE", f"{', '.join(STATES)}, or open (not ended).")] = (
         None
     )
-    saga: Annotated[str | None, _filter("NAME", "Name of the saga.")] = None
-    code: Annotated[str | None, _filter("CODE", "Code of the abort or of a parked step.")] = None
+    saga: Annotated[str | None, option("NAME", "Name of the saga.")] = None
+    code: Annotated[str | None, option("CODE", "Code of the abort or of a parked step.")] = None
     service: Annotated[
-        str | None, _filter("NAME", "Service that caused the abort or has a parked step.")
+        str | None, option("NAME", "Service that caused the abort or has a parked step.")
     ] = None
     parked: Annotated[
         bool | None, typer.Option(help="With or without a step that needs an operator.")
@@ -109,21 +113,21 @@ class Filters:
         bool | None, typer.Option(help="Only, or without, flows that wait for an event or a timer.")
     ] = None
     key: Annotated[
-        str | None, _filter("KEY", "Business key (such as an order id) or idempotency key.")
+        str | None, option("KEY", "Business key (such as an order id) or idempotency key.")
     ] = None
     since: Annotated[
         str | None,
-        _filter(
+        option(
             "TIME",
             "Started at or after this time or date (UTC unless it has an offset), "
             "or within this period: 90s, 15m, 2h, 1d.",
         ),
     ] = None
     until: Annotated[
-        str | None, _filter("TIME", "Started at or before this time, or by the end of this date.")
+        str | None, option("TIME", "Started at or before this time, or by the end of this date.")
     ] = None
     older_than: Annotated[
-        str | None, _filter("AGE", "Started more than this long ago: 90s, 15m, 2h, 1d.")
+        str | None, option("AGE", "Started more than this long ago: 90s, 15m, 2h, 1d.")
     ] = None
 
     @property
@@ -152,32 +156,30 @@ class Filters:
         return TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
 
 
-def with_filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Present a command's `filters` parameter to Typer as one option per field of `Filters`."""
-    options = inspect.signature(Filters, eval_str=True).parameters
-    signature = inspect.signature(command, eval_str=True)
+def as_command(function: Callable[..., None]) -> Callable[..., None]:
+    """Prepare a function for Typer: report its errors, and spread its groups of options.
 
-    @functools.wraps(command)
-    def run(**arguments: Any) -> None:
-        filters = Filters(**{name: arguments.pop(name) for name in options})
-        command(filters=filters, **arguments)
+    A parameter whose type is a dataclass, such as `Filters`, becomes one option per field.
+    """
+    signature = inspect.signature(function, eval_str=True)
+    groups, parameters = {}, list[inspect.Parameter]()
+    for name, parameter in signature.parameters.items():
+        kind: Any = parameter.annotation
+        if isinstance(kind, type) and is_dataclass(kind):
+            groups[name] = kind
+            parameters += inspect.signature(kind, eval_str=True).parameters.values()
+        else:
+            parameters.append(parameter)
 
-    parameters = list(signature.parameters.values())
-    at = list(signature.parameters).index("filters")
-    parameters[at : at + 1] = options.values()
-    run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-    return run
+    @functools.wraps(function)
+    def command(**arguments: Any) -> None:
+        for name, kind in groups.items():
+            arguments[name] = kind(**{one.name: arguments.pop(one.name) for one in fields(kind)})
+        with report_errors(as_json=arguments.get("as_json", False)):
+            function(**arguments)
 
-
-def existing(data: Path) -> Place:
-    """Return the data location, or raise E_DATA_DIR if no deployment has ever run there."""
-    place = place_at(data)
-    if not place.exists():
-        raise DefiniteError(
-            ErrorCode.DATA_DIR,
-            f"{place.data}: no deployment ever ran there; name its data directory with --data",
-        )
-    return place
+    command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return command
 
 
 def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
@@ -196,11 +198,14 @@ def app_path(place: Place, chosen: str | None, default: str) -> str:
     return chosen or (record.app if record else default)
 
 
-def import_app(place: Place, chosen: str | None, default: str) -> App:
-    """Import the app with the deployment's module search path, or raise E_CONFIG."""
-    record = place.record()
-    if record is not None:
-        sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
-    path = app_path(place, chosen, default)
-    add_deployed_code(place, path)
-    return load_app(path)
+def open_client(data: Path) -> Client:
+    """Connect to the running deployment; unlike `connect`, this never starts one."""
+    return Client(attach(data))
+
+
+def actor_statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
+    deployment = attach(data)
+    try:
+        return deployment.statuses(timeout_s)
+    finally:
+        deployment.stop()

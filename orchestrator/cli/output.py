@@ -4,8 +4,6 @@ Exit codes: 0 success, 1 failure (a transaction aborted, or the audit found a vi
 error, 3 deployment unreachable.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -16,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 from msgspec.structs import astuple
@@ -27,14 +25,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.audit import AuditReport
 from raytx.orchestrator.admin.health import describe_loss
 from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.admin.audit import AuditReport
 
 EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
 # A command in a text, unless it names a data directory or needs none
@@ -46,6 +42,8 @@ PIPE_WIDTH = 200
 ID_CHARS = 14
 
 
+_RUN_FIELDS = ("state", "namespace", "run", "address", "dashboard", "own_head", "keeper")
+_APP_FIELDS = ("app", "shards", "services", "warnings")
 _INDENT = 4
 _GAP = "  "
 STATE_STYLES = {
@@ -126,22 +124,9 @@ def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
 
 
 def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
-    return {
-        "data": data,
-        "state": record.state,
-        "namespace": record.namespace,
-        "run": record.run,
-        "app": record.app,
-        "address": record.address,
-        "dashboard": record.dashboard,
-        "own_head": record.own_head,
-        "keeper": record.keeper,
-        "pid": record.owner.pid,
-        **({"host": record.host} if record.on_cluster else {}),
-        "shards": record.shards,
-        "services": record.services,
-        "warnings": record.warnings,
-    }
+    found = {"data": data, "pid": record.owner.pid}
+    found |= {name: getattr(record, name) for name in (*_RUN_FIELDS, *_APP_FIELDS)}
+    return found | {"host": record.host} if record.on_cluster else found
 
 
 def deployment_text(record: DeploymentRecord, data: str) -> Text:
@@ -165,15 +150,9 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
 def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
     table = make_table("actor", "role", "state", "pid", "node", "epoch", "restarts", "detail")
     for actor in actors:
-        table.add_row(
-            actor["name"],
-            "shard" if actor["role"] == "orchestrator" else actor["role"],
-            styled_state(actor["state"]),
-            *(_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts")),
-            _detail(
-                "waiting for the database" if actor.get("waiting_for") else actor.get("detail")
-            ),
-        )
+        role = "shard" if actor["role"] == "orchestrator" else actor["role"]
+        values = (_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts"))
+        table.add_row(actor["name"], role, styled_state(actor["state"]), *values, _detail(actor))
     return table
 
 
@@ -229,54 +208,38 @@ def state_name(status: str) -> str:
 
 
 def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
-    states = [state_name(one["status"]) for one in outcomes]
-    return ReasonLines(
-        ("status", "transaction", "key", "details"),
-        [
-            (state, one["transaction"] or "-", one["key"] or "-")
-            for state, one in zip(states, outcomes, strict=True)
-        ],
-        [
-            "  ".join(filter(None, (one["code"], one["service"], one["message"])))
-            for one in outcomes
-        ],
-        [STATE_STYLES.get(state, "") for state in states],
-    )
+    rows, details = [], []
+    for one in outcomes:
+        rows.append((state_name(one["status"]), one["transaction"] or "-", one["key"] or "-"))
+        details.append("  ".join(filter(None, (one["code"], one["service"], one["message"]))))
+    styles = [STATE_STYLES.get(state, "") for state, _, _ in rows]
+    return ReasonLines(("status", "transaction", "key", "details"), rows, details, styles)
 
 
 def audit_text(report: AuditReport) -> RenderableType:
-    verdict = (
-        Text("audit ok", "bold green")
-        if report.ok
-        else Text(f"audit failed: {plural(report.violations, 'violation')}", "bold red")
-    )
-    losses = [
-        Text(f"{one.what}; {one.do}", "bold red") for one in map(describe_loss, report.losses)
-    ]
-    parts: list[RenderableType] = [verdict, *losses, *_counts_by_saga(report)]
+    return Group(*_audit_lines(report))
+
+
+def _audit_lines(report: AuditReport) -> Iterator[RenderableType]:
+    failure = f"audit failed: {plural(report.violations, 'violation')}"
+    yield Text("audit ok", "bold green") if report.ok else Text(failure, "bold red")
+    for loss in map(describe_loss, report.losses):
+        yield Text(f"{loss.what}; {loss.do}", "bold red")
+    yield from _counts_by_saga(report)
     if report.totals:
         rows = [(name, f"{value:,}") for name, value in report.totals.items()]
-        parts.append(make_table("total", "value", rows=rows, numbers=("value",)))
+        yield make_table("total", "value", rows=rows, numbers=("value",))
     for title, one in (("worst", report.worst_violation), ("first", report.first_violation)):
         if one is not None:
-            parts.append(
-                Text(f"{title}: {one.check.value} {one.transaction} {redact(one.text)}", "red")
-            )
-    failed = [f"{name} {count}" for name, count in report.by_check.items() if count]
-    if failed:
-        parts.append(Text(f"violations by check: {', '.join(failed)}"))
-    parts += [
-        Text(
-            f"resolved by an operator: {one.transaction} step {one.step!r} counts as "
-            f"{one.decision}; {redact(one.who)}: {one.reason}",
-            "yellow",
-        )
-        for one in report.asserted_steps
-    ]
+            yield Text(f"{title}: {one.check.value} {one.transaction} {redact(one.text)}", "red")
+    if failed := [f"{name} {count}" for name, count in report.by_check.items() if count]:
+        yield Text(f"violations by check: {', '.join(failed)}")
+    for step in report.asserted_steps:
+        what = f"{step.transaction} step {step.step!r} counts as {step.decision}"
+        yield Text(f"resolved by an operator: {what}; {redact(step.who)}: {step.reason}", "yellow")
     if report.asserted > len(report.asserted_steps):
-        parts.append(Text(f"resolved by an operator: {report.asserted} steps in total", "yellow"))
-    parts += [Text(f"not checked: {text}") for text in report.left_out]
-    return Group(*parts)
+        yield Text(f"resolved by an operator: {report.asserted} steps in total", "yellow")
+    yield from (Text(f"not checked: {text}") for text in report.left_out)
 
 
 def make_table(
@@ -327,7 +290,8 @@ def _or_dash(value: Any) -> str:
     return "-" if value is None else str(value)
 
 
-def _detail(detail: Any) -> Text:
+def _detail(actor: Mapping[str, Any]) -> Text:
+    detail = "waiting for the database" if actor.get("waiting_for") else actor.get("detail")
     if isinstance(detail, dict):
         return Text(", ".join(f"{name} {value}" for name, value in detail.items()))
     return Text(str(detail or ""))

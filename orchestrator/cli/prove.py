@@ -6,6 +6,7 @@ import json
 import sys
 import time
 import warnings
+from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,9 +15,9 @@ import typer
 from rich.console import Console
 
 from raytx.orchestrator.cli.backup import interrupted_by_sigterm
-from raytx.orchestrator.cli.options import Json
-from raytx.orchestrator.cli.output import EXIT_BAD, report_errors
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.cli.options import Json, option
+from raytx.orchestrator.cli.output import EXIT_BAD
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
 
 if TYPE_CHECKING:
@@ -32,90 +33,86 @@ Target = Annotated[
         metavar="MODULE:SAGA", help="A saga or flow; or MODULE:APP for all that have an example."
     ),
 ]
-Postgres = Annotated[
-    str | None,
-    typer.Option(
-        metavar="URL", help="Run sweep and schedules in a scratch schema of this database."
-    ),
-]
-Schema = Annotated[
-    Path | None,
-    typer.Option(
-        metavar="FILE",
-        help="SQL that creates and fills the tables of a SqlService; runs in a scratch database "
-        "on the --postgres server.",
-    ),
-]
-IgnoredKeys = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="PREFIX",
-        help="Contract: state keys, TABLE or TABLE.COLUMN that may differ; repeatable.",
-    ),
-]
-IgnoredAttributes = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="NAME", help="Contract: attribute of a service that may change; repeatable."
-    ),
-]
 
 
-def prove(
-    target: Target,
-    *,
-    seeds: Annotated[
-        int, typer.Option(min=1, help="Number of random schedules for each saga.")
-    ] = 2_000,
+@dataclass(frozen=True, kw_only=True)
+class Effort:
+    """The options that say how much is tested."""
+
+    seeds: Annotated[int, typer.Option(min=1, help="Number of random schedules for each saga.")] = (
+        2_000
+    )
     minutes: Annotated[
         float, typer.Option(min=0.0, help="Run for so many minutes instead of so many schedules.")
-    ] = 0.0,
+    ] = 0.0
     first_seed: Annotated[
         int, typer.Option(min=0, help="First seed; a seed always gives the same schedule.")
-    ] = 0,
+    ] = 0
     pairs: Annotated[
         str, typer.Option(help="Pairs of crashes to try for each outcome: a number, or all.")
-    ] = "200",
-    only: Annotated[
-        str, typer.Option(metavar="PART,...", help="Run only these: contract, sweep, simulator.")
-    ] = ",".join(PARTS),
-    disk: Annotated[
-        bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
-    ] = False,
-    postgres: Postgres = None,
-    schema: Schema = None,
+    ] = "200"
+    only: Annotated[str, option("PART,...", "Run only these: contract, sweep, simulator.")] = (
+        ",".join(PARTS)
+    )
     workers: Annotated[
         int, typer.Option(min=1, max=64, help="Processes that run schedules in parallel.")
-    ] = 1,
-    app: Annotated[
-        str, typer.Option(metavar="MODULE:APP", help="App of the saga, if it is in another module.")
-    ] = "",
-    ignore_key: IgnoredKeys = None,
-    ignore_attribute: IgnoredAttributes = None,
-    as_json: Json = False,
-) -> None:
+    ] = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The options that say which app and storage are tested, and what the contract tolerates."""
+
+    app: Annotated[str, option("MODULE:APP", "App of the saga, if it is in another module.")] = ""
+    disk: Annotated[
+        bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
+    ] = False
+    postgres: Annotated[
+        str | None, option("URL", "Run sweep and schedules in a scratch schema of this database.")
+    ] = None
+    schema: Annotated[
+        Path | None,
+        option(
+            "FILE",
+            "SQL that creates and fills the tables of a SqlService; runs in a scratch database "
+            "on the --postgres server.",
+        ),
+    ] = None
+    ignore_key: Annotated[
+        list[str] | None,
+        option(
+            "PREFIX", "Contract: state keys, TABLE or TABLE.COLUMN that may differ; repeatable."
+        ),
+    ] = None
+    ignore_attribute: Annotated[
+        list[str] | None,
+        option("NAME", "Contract: attribute of a service that may change; repeatable."),
+    ] = None
+
+
+def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False) -> None:
     """Test a saga under crashes and lost, repeated and late messages; exit 0 if no check fails.
 
     Example: raytx test shop.orders:place_order --seeds 5000
     """
     from raytx.orchestrator.testing.run_all import Plan, render, to_json  # noqa: PLC0415
 
-    with report_errors(as_json=as_json), interrupted_by_sigterm():
-        plan = Plan(
-            target,
-            app,
-            seeds,
-            first_seed,
-            minutes,
-            _pairs(pairs),
-            _parts(only),
-            workers,
-            disk,
-            _database(postgres, on_disk=disk),
-            ignore_key or (),
-            ignore_attribute or (),
-            schema,
-        )
+    plan = Plan(
+        target,
+        setup.app,
+        effort.seeds,
+        effort.first_seed,
+        effort.minutes,
+        _pairs(effort.pairs),
+        _parts(effort.only),
+        effort.workers,
+        setup.disk,
+        _database(setup.postgres, on_disk=setup.disk),
+        setup.ignore_key or (),
+        setup.ignore_attribute or (),
+        setup.schema,
+    )
+    with interrupted_by_sigterm():
         results = _run(plan)
     if as_json:
         typer.echo(json.dumps(to_json(plan, results)))
@@ -165,14 +162,14 @@ def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:
         problem = "it needs psycopg: install raytx with its extra `postgres`"
     else:
         return find_url(text)
-    raise DefiniteError(ErrorCode.CONFIG, f"--postgres: {problem}")
+    raise config_error(f"--postgres: {problem}")
 
 
 def _pairs(text: str) -> int | None:
     if text == "all":
         return None
     if not text.isdecimal():
-        raise DefiniteError(ErrorCode.CONFIG, f"--pairs: {text!r} is neither a number nor all")
+        raise config_error(f"--pairs: {text!r} is neither a number nor all")
     return int(text)
 
 
@@ -180,8 +177,5 @@ def _parts(text: str) -> tuple[str, ...]:
     parts = tuple(text.split(","))
     for part in parts:
         if part not in PARTS:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"--only: there is no part {part!r}; choose from {', '.join(PARTS)}",
-            )
+            raise config_error(f"--only: there is no part {part!r}; choose from {', '.join(PARTS)}")
     return parts

@@ -6,15 +6,12 @@ from typing import Annotated, Any
 
 import typer
 
-from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
-from raytx.orchestrator.cli.output import EXIT_BAD, print_result, report_errors
+from raytx.orchestrator.cli.options import DATA_DEFAULT, AnswerTimeout, Data, Json, open_client
+from raytx.orchestrator.cli.output import EXIT_BAD, print_result
+from raytx.orchestrator.client import json_forms
 from raytx.orchestrator.core.saga import NAME
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.values.json_documents import read_document
-
-Timeout = Annotated[
-    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for the answer.")
-]
 
 
 def query(
@@ -32,7 +29,7 @@ def query(
     snapshot: Annotated[
         bool, typer.Option("--snapshot", help="Read even a single query as a snapshot.")
     ] = False,
-    timeout: Timeout = 10.0,
+    timeout: AnswerTimeout = 10.0,
     as_json: Json = False,
 ) -> None:
     """Run a query at a service and print the answer.
@@ -42,28 +39,21 @@ def query(
 
     Example: raytx query payment balance '{"account": "13047"}'
     """
-    with report_errors(as_json=as_json):
-        given = _parse_queries([service, name, *(request or [])])
-        from raytx.orchestrator.client import json_forms  # noqa: PLC0415 - slow to import
-        from raytx.orchestrator.client.client import Client  # noqa: PLC0415
-        from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
+    given = _parse_queries([service, name, *(request or [])])
 
-        is_snapshot = snapshot or len(given) > 1
-        with Client(attach(data)) as client:
-            app = client.deployment.app
-            queries = {
-                label: (*one[:2], json_forms.exact_request(app, *one))
-                for label, one in given.items()
-            }
-            if is_snapshot:
-                found = client.snapshot(queries, timeout_s=timeout).answer()
-                shown = json_forms.json_snapshot(app, queries, found, redacted=True)
-            else:
-                answer = client.query(*queries[f"{service}.{name}"], timeout_s=timeout).answer()
-                shown = json_forms.json_answer(app, service, name, answer, redacted=True)
-        print_result(shown, json.dumps(shown, indent=2, ensure_ascii=False), as_json=as_json)
-        if is_snapshot and shown["refused"]:
-            raise typer.Exit(EXIT_BAD)
+    is_snapshot = snapshot or len(given) > 1
+    with open_client(data) as client:
+        app = client.deployment.app
+        queries = json_forms.exact_requests(app, given)
+        if is_snapshot:
+            found = client.snapshot(queries, timeout_s=timeout).answer()
+            shown = json_forms.json_snapshot(app, queries, found, redacted=True)
+        else:
+            answer = client.query(*queries[f"{service}.{name}"], timeout_s=timeout).answer()
+            shown = json_forms.json_answer(app, service, name, answer, redacted=True)
+    print_result(shown, json.dumps(shown, indent=2, ensure_ascii=False), as_json=as_json)
+    if is_snapshot and shown["refused"]:
+        raise typer.Exit(EXIT_BAD)
 
 
 def parse_object(text: str, argument: str, example: str) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.deployed import existing, import_app
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import (
     FlowView,
@@ -27,22 +28,17 @@ from raytx.orchestrator.admin.timeline import (
     with_lock_waits,
 )
 from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
+from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import (
     DATA_DEFAULT,
     AppPath,
     Data,
     Json,
     TransactionId,
-    existing,
-    import_app,
+    actor_statuses,
+    app_path,
 )
-from raytx.orchestrator.cli.output import (
-    ReasonLines,
-    complete_commands,
-    print_note,
-    print_result,
-    report_errors,
-)
+from raytx.orchestrator.cli.output import ReasonLines, print_result
 from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import clipped
@@ -52,34 +48,18 @@ from raytx.orchestrator.values.redaction import redact
 
 _STATUS_S = 2.0
 _VALUE_CHARS_MAX = 1_000
-_STATE_STYLES = {
-    "COMMITTED": "green",
-    "ABORTED": "red",
-    "PREPARING": "yellow",
-    "SLEEPING": "cyan",
-    "COMMITTING": "yellow",
-    "ABORTING": "yellow",
-}
 BAR_MIN, BAR_MAX = 16, 64
 # Width of the columns beside names and bar.
 _OTHER_COLUMNS = 44
+# The glyph of each phase, its replacement for terminals without Unicode, and its style.
 _GLYPHS = {
-    Phase.WAIT: ("·", "."),
-    Phase.PREPARE: ("░", "-"),
-    Phase.HELD: ("▒", "="),
-    Phase.COMMIT: ("█", "#"),
-    Phase.ROLLBACK: ("◄", "<"),
-    Phase.PERFORM: ("■", "*"),
-    Phase.SLEEP: ("┄", "z"),
-}
-_STYLES = {
-    Phase.WAIT: "dim",
-    Phase.PREPARE: "cyan",
-    Phase.HELD: "blue",
-    Phase.COMMIT: "green",
-    Phase.ROLLBACK: "red",
-    Phase.PERFORM: "magenta",
-    Phase.SLEEP: "yellow",
+    Phase.WAIT: ("·", ".", "dim"),
+    Phase.PREPARE: ("░", "-", "cyan"),
+    Phase.HELD: ("▒", "=", "blue"),
+    Phase.COMMIT: ("█", "#", "green"),
+    Phase.ROLLBACK: ("◄", "<", "red"),
+    Phase.PERFORM: ("■", "*", "magenta"),
+    Phase.SLEEP: ("┄", "z", "yellow"),
 }
 _PARKED = ("!", "bold yellow")
 
@@ -99,16 +79,15 @@ def show(
 
     Example: raytx show 01a20528b877ed0000000100000003e2
     """
-    with report_errors(as_json=as_json):
-        place = existing(data)
-        deployed = import_app(place, app, str(context.obj))
-        found = timeline(place.path, deployed, transaction)
-        if deployed.serializable and not found.ended_ms and not found.wait:
-            found = with_lock_waits(found, _statuses(place))
-        failed = tracebacks_of(found, place.path / "logs")
-        plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
-        texts = [Text(f"\n{_raised_by(one)}:\n{one.text}") for one in failed]
-        print_result(plain, Group(render(found), *texts), as_json=as_json)
+    place = existing(data)
+    deployed = import_app(place, app_path(place, app, str(context.obj)))
+    found = timeline(place.path, deployed, transaction)
+    if deployed.serializable and not found.ended_ms and not found.wait:
+        found = with_lock_waits(found, _statuses(place))
+    failed = tracebacks_of(found, place.path / "logs")
+    plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
+    texts = [Text(f"\n{_raised_by(one)}:\n{one.text}") for one in failed]
+    print_result(plain, Group(render(found), *texts), as_json=as_json)
 
 
 def render(view: Timeline) -> RenderableType:
@@ -132,7 +111,7 @@ def _heading(view: Timeline, now_ms: int) -> Text:
     heading = Text.assemble(
         (view.transaction, "bold"),
         "  ",
-        (state, _STATE_STYLES.get(state, "")),
+        (state, output.STATE_STYLES.get(state.lower(), "yellow")),
         f"  {view.saga} version {view.version}",
         f"\nkey {view.key}",
         f"  business key {view.business_key}" if view.business_key else "",
@@ -188,7 +167,7 @@ def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) 
     if not wait.event:
         return text
     item = " --item ITEM" if wait.item else ""
-    command = complete_commands(f"`raytx signal {transaction} {wait.event} BODY{item}`")
+    command = output.complete_commands(f"`raytx signal {transaction} {wait.event} BODY{item}`")
     return f"{text}\nsend the event with {command}"
 
 
@@ -218,19 +197,12 @@ def _raised_by(one: Traceback) -> str:
 
 
 def _statuses(place: Place) -> list[dict[str, Any]]:
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
-    if not place.running():
-        return []
     try:
-        deployment = attach(place.path)
+        return actor_statuses(place.path, _STATUS_S) if place.running() else []
     except RaytxError as error:
-        print_note(f"lock waits are unknown: {error.message}")
+        output.print_note(f"lock waits are unknown: {error.message}")
         return []
-    try:
-        return deployment.statuses(_STATUS_S)
-    finally:
-        deployment.stop()
 
 
 def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
@@ -283,12 +255,9 @@ class Waterfall:
         table.add_row("", "", self._marks(scale, width), "", "", "", "")
         steps = iter(self._view.steps)
         for lane in self._lanes:
-            table.add_row(
-                Text(lane.step),
-                Text(lane.service),
-                _bar(lane, scale, width, plain=plain),
-                *(self._wait_details(lane.wait) if lane.wait else self._details(next(steps))),
-            )
+            details = self._wait_details(lane.wait) if lane.wait else self._details(next(steps))
+            bar = _bar(lane, scale, width, plain=plain)
+            table.add_row(Text(lane.step), Text(lane.service), bar, *map(Text, details))
         return Group(table, self._legend(compressed=scale.compressed, plain=plain))
 
     def _marks(self, scale: Scale, width: int) -> Text:
@@ -311,16 +280,10 @@ class Waterfall:
             marks = f"{decision:>{decided}}" + "|" * (decided < ended)
         return Text(f"{marks:<{ended}}|ended", "dim")
 
-    def _details(self, step: StepView) -> list[Text]:
-        began_ms = self._view.began_ms
-        voted = (
-            step.prepared_ms
-            and step.state != "ASKED"
-            and not step.is_performed
-            and not step.is_tombstone
-        )
+    def _details(self, step: StepView) -> list[str]:
+        has_no_vote = step.state == "ASKED" or step.is_performed or step.is_tombstone
+        voted_ms = 0 if has_no_vote else step.prepared_ms
         done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
-        done = f"+{format_duration(done_ms - began_ms)}" if done_ms else ""
         is_parked = any(one.step == step.step for one in self._view.parked)
         waits = any(one.step == step.step for one in self._view.waiting)
         waits = waits or any(
@@ -329,24 +292,21 @@ class Waterfall:
         )
         mark = "parked" if is_parked else "waiting" if waits else "abandoned" * step.abandoned
         state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
-        return [
-            Text(f"+{format_duration(step.prepared_ms - began_ms)}" if voted else ""),
-            Text(done),
-            Text(str(step.attempts or "")),
-            Text(state),
-        ]
+        return [self._after(voted_ms), self._after(done_ms), str(step.attempts or ""), state]
 
-    def _wait_details(self, stage: StageView) -> list[Text]:
-        done = f"+{format_duration(stage.woken_ms - self._view.began_ms)}" if stage.woken_ms else ""
+    def _wait_details(self, stage: StageView) -> list[str]:
         state = f"woken by {stage.woken_by}" if stage.woken_by else "sleeping"
-        return [Text(), Text(done), Text(), Text(state)]
+        return ["", self._after(stage.woken_ms), "", state]
+
+    def _after(self, at_ms: int) -> str:
+        return f"+{format_duration(at_ms - self._view.began_ms)}" if at_ms else ""
 
     def _legend(self, *, compressed: bool, plain: bool) -> Text:
         present = {span.phase for lane in self._lanes for span in lane.spans}
         legend = Text()
         for phase in Phase:
             if phase in present:
-                legend.append(_GLYPHS[phase][plain], _STYLES[phase])
+                legend.append(*_glyph(phase, plain=plain))
                 legend.append(f" {phase.value}  ")
         if any(lane.parked_ms for lane in self._lanes):
             legend.append(*_PARKED)
@@ -363,7 +323,12 @@ def _bar(lane: Lane, scale: Scale, width: int, *, plain: bool) -> Text:
         first = max(scale.column(span.from_ms), cursor)
         last = max(scale.column(span.to_ms), first + (span.phase is not Phase.WAIT))
         cursor = min(last, width)
-        cells[first:cursor] = [(_GLYPHS[span.phase][plain], _STYLES[span.phase])] * (cursor - first)
+        cells[first:cursor] = [_glyph(span.phase, plain=plain)] * (cursor - first)
     for at_ms in lane.parked_ms:
         cells[min(scale.column(at_ms), width - 1)] = _PARKED
     return Text.assemble(*cells[:width])
+
+
+def _glyph(phase: Phase, *, plain: bool) -> tuple[str, str]:
+    glyph, replacement, style = _GLYPHS[phase]
+    return replacement if plain else glyph, style

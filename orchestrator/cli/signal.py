@@ -1,23 +1,29 @@
 """`raytx signal`: send an event to a flow."""
 
-from contextlib import closing
 from typing import Annotated
 
 import typer
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.cli.operate import Who, default_operator
-from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
-from raytx.orchestrator.cli.output import print_result, report_errors
-from raytx.orchestrator.cli.query import Timeout, parse_object
+from raytx.orchestrator.cli.options import (
+    DATA_DEFAULT,
+    SECONDS_MAX,
+    AnswerTimeout,
+    Data,
+    Json,
+    TransactionId,
+    open_client,
+)
+from raytx.orchestrator.cli.output import print_result
+from raytx.orchestrator.cli.query import parse_object
+from raytx.orchestrator.client.json_forms import event_models, exact_event
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.transaction_log.reader import LogReader
 
 
 def signal(
-    transaction: Annotated[
-        str, typer.Argument(metavar="ID", help="The transaction: its id, its key, or an id prefix.")
-    ],
+    transaction: TransactionId,
     event: Annotated[str, typer.Argument(metavar="EVENT", help="Name of the event.")],
     body: Annotated[str, typer.Argument(metavar="BODY", help="The event, a JSON object.")] = "{}",
     *,
@@ -27,7 +33,7 @@ def signal(
         float,
         typer.Option(min=0, max=SECONDS_MAX, help="Seconds to wait for a key to be submitted."),
     ] = 0,
-    timeout: Timeout = 10.0,
+    timeout: AnswerTimeout = 10.0,
     who: Who = None,
     as_json: Json = False,
 ) -> None:
@@ -38,35 +44,31 @@ def signal(
 
     Example: raytx signal order-17 approval '{"approved": true}'
     """
-    with report_errors(as_json=as_json):
-        document = parse_object(body, "BODY", '{"approved": true}')
-        from raytx.orchestrator.client.client import Client  # noqa: PLC0415 - slow to import
-        from raytx.orchestrator.client.json_forms import event_models, exact_event  # noqa: PLC0415
-        from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
+    document = parse_object(body, "BODY", '{"approved": true}')
 
-        with Client(attach(data)) as client:
-            stored = _find(client.deployment.place, transaction)
-            identity = stored.begun.transaction if stored else None
-            models = event_models(client.deployment.app, event, stored)
-            accepted = client.signal(
-                event,
-                exact_event(event, models, document),
-                key=None if identity else transaction,
-                transaction=identity,
-                item=item,
-                wait_ms=round(wait * 1000),
-                sender=who or default_operator(),
-                timeout_s=timeout,
-            ).answer()
-        which = f"{event} for item {item!r}" if item else event
-        print_result(
-            {"transaction": accepted, "event": event, "item": item},
-            f"transaction {accepted} has accepted the event {which}",
-            as_json=as_json,
-        )
+    with open_client(data) as client:
+        stored = _find(client.deployment.place, transaction)
+        identity = stored.begun.transaction if stored else None
+        models = event_models(client.deployment.app, event, stored)
+        accepted = client.signal(
+            event,
+            exact_event(event, models, document),
+            key=None if identity else transaction,
+            transaction=identity,
+            item=item,
+            wait_ms=round(wait * 1000),
+            sender=who or default_operator(),
+            timeout_s=timeout,
+        ).answer()
+    which = f"{event} for item {item!r}" if item else event
+    print_result(
+        {"transaction": accepted, "event": event, "item": item},
+        f"transaction {accepted} has accepted the event {which}",
+        as_json=as_json,
+    )
 
 
 def _find(place: Place, text: str) -> StoredTransaction | None:
     """Return the transaction that a text names; None for a key that may still be submitted."""
-    with closing(LogReader(place.read_log())) as log:
+    with open_log(place) as log:
         return log.stored(log.identify(text, "ID")) if log.named(text) else None

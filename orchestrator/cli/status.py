@@ -1,34 +1,29 @@
 """`raytx status` and `raytx metrics`: the state, problems and metrics of a running deployment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from contextlib import closing
 from importlib.resources import files
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
 from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.admin.waits import lock_wait_lines, lock_waiters
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
-from raytx.orchestrator.cli.output import complete_commands, print_result, report_errors
+from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json, actor_statuses
+from raytx.orchestrator.cli.output import complete_commands, print_result
+from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
-from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.deploy.attachment import Deployment
 
 _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
@@ -42,59 +37,46 @@ def status(
 
     Example: raytx status --data orders
     """
-    with report_errors(as_json=as_json):
-        from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-        deployment = attach(data)
-        try:
-            actors = deployment.statuses(timeout)
-        finally:
-            deployment.stop()
-        place = place_at(data)
-        record = place.record()
-        assert record is not None
-        observed = observe(place, record, actors)
-        code = read_code(place.path, record.code) if record.code else None
-        changed = code.changed() if code is not None else []
-        advice = [*advise(observed), *code_advice(changed)]
-        result: dict[str, Any] = {
-            "deployment": output.deployment_json(record, place.data),
-            "healthy": is_healthy(observed, advice),
-            "open": None if observed.unreadable else observed.backlog.open,
-            "waiting": [one._asdict() for one in observed.backlog.waiting],
-            "paused": _pauses_json(place) if observed.paused else [],
-            "losses": [one._asdict() for one in observed.losses],
-            "code": {"digest": record.code, "changed": changed},
-            "advice": [one._asdict() for one in advice],
-            "actors": [_without_keys(one) for one in actors],
-            "sleeping": [
-                {"saga": saga, "version": version, "transactions": count}
-                for (saga, version), count in sorted(observed.backlog.sleepers.items())
-            ],
-            "lock_waits": [one._asdict() for one in lock_waiters(actors)],
-        }
-        text = Group(
-            output.deployment_text(record, place.data),
-            "",
-            output.actors_table(actors),
-            "",
-            *map(Text, backlog_lines(observed)),
-            advice_text(advice),
-        )
-        print_result(result, text, as_json=as_json)
+    actors, place = actor_statuses(data, timeout), place_at(data)
+    record = place.record()
+    assert record is not None
+    observed = observe(place, record, actors)
+    code = read_code(place.path, record.code) if record.code else None
+    changed = code.changed() if code is not None else []
+    advice = [*advise(observed), *code_advice(changed)]
+    result: dict[str, Any] = {
+        "deployment": output.deployment_json(record, place.data),
+        "healthy": is_healthy(observed, advice),
+        "open": None if observed.unreadable else observed.backlog.open,
+        "waiting": [one._asdict() for one in observed.backlog.waiting],
+        "paused": _pauses_json(place) if observed.paused else [],
+        "losses": [one._asdict() for one in observed.losses],
+        "code": {"digest": record.code, "changed": changed},
+        "advice": [one._asdict() for one in advice],
+        "actors": [_without_keys(one) for one in actors],
+        "sleeping": [
+            {"saga": saga, "version": version, "transactions": count}
+            for (saga, version), count in sorted(observed.backlog.sleepers.items())
+        ],
+        "lock_waits": [one._asdict() for one in lock_waiters(actors)],
+    }
+    text = Group(
+        output.deployment_text(record, place.data),
+        "",
+        output.actors_table(actors),
+        "",
+        *map(Text, backlog_lines(observed)),
+        advice_text(advice),
+    )
+    print_result(result, text, as_json=as_json)
 
 
 def code_advice(changed: Sequence[str]) -> list[Advice]:
     if not changed:
         return []
     more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
-    return [
-        Advice(
-            Severity.WARN,
-            f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running",
-            "`raytx reload` deploys the new code",
-        )
-    ]
+    what = f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running"
+    return [Advice(Severity.WARN, what, "`raytx reload` deploys the new code")]
 
 
 def advice_text(advice: Sequence[Advice]) -> RenderableType:
@@ -102,21 +84,15 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
         return Text("no problems found", "green")
     table = Table(box=None, pad_edge=False, show_header=False)
     for one in advice:
-        table.add_row(
-            Text(one.severity, _STYLES[one.severity]),
-            Text(one.what),
-            Text(complete_commands(one.do)),
-        )
+        severity = Text(one.severity, _STYLES[one.severity])
+        table.add_row(severity, Text(one.what), Text(complete_commands(one.do)))
     return table
 
 
 def backlog_lines(observed: Observed) -> Iterator[str]:
     backlog = observed.backlog
-    yield (
-        "open transactions: unknown"
-        if observed.unreadable
-        else plural(backlog.open, "open transaction")
-    )
+    known = plural(backlog.open, "open transaction")
+    yield "open transactions: unknown" if observed.unreadable else known
     for one in backlog.waiting:
         yield (
             f"{one.transactions} waiting at {one.service}, step {one.step}; the oldest since "
@@ -133,7 +109,7 @@ def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
 
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:
-    with closing(LogReader(place.read_log())) as log:
+    with open_log(place) as log:
         return [
             {"saga": one.saga, "service": one.service, "at_ms": one.at_ms}
             | {"who": redact(one.who), "reason": redact(one.reason)}
@@ -162,15 +138,13 @@ def metrics(
     if grafana or alerts:
         typer.echo(shipped(GRAFANA if grafana else ALERTS), nl=False)
         return
-    from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
 
-    with report_errors(as_json=as_json):
-        deployment = attach(data)
-        if prometheus:
-            typer.echo(_prometheus_text(deployment), nl=False)
-            return
-        metrics_of = {status["name"]: status.get("figures") for status in deployment.statuses()}
-        print_result({"actors": metrics_of}, tables(metrics_of), as_json=as_json)
+    deployment = attach(data)
+    if prometheus:
+        typer.echo(_prometheus_text(deployment), nl=False)
+        return
+    metrics_of = {status["name"]: status.get("figures") for status in deployment.statuses()}
+    print_result({"actors": metrics_of}, tables(metrics_of), as_json=as_json)
 
 
 def shipped(name: str) -> str:

@@ -13,24 +13,29 @@ import time
 import unicodedata
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from itertools import islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated, Any, NamedTuple, Self
+from typing import IO, Annotated, Any, NamedTuple, Self
 
 import typer
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
-from rich.console import Group
+from rich.console import Group, RenderableType
 from rich.text import Text
 
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.cli import output
-from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json
-from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE, report_errors
+from raytx.orchestrator.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
+from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE
 from raytx.orchestrator.client import spelling
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
+from raytx.orchestrator.client.json_forms import json_outcome, needs_log
 from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, describe
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga, describe
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -39,8 +44,8 @@ from raytx.orchestrator.errors import (
     invalid_input,
 )
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import field_name, input_reader
 from raytx.orchestrator.values.json_documents import (
@@ -50,14 +55,6 @@ from raytx.orchestrator.values.json_documents import (
     with_shortest_numbers,
 )
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
-    from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
-    from raytx.orchestrator.core.saga import Saga
-    from raytx.orchestrator.runtime.app import App
 
 # A quarter of what one shard admits. Only these transactions of a long file are in memory.
 IN_FLIGHT_MAX = 1_024
@@ -119,27 +116,25 @@ def submit(
 
     Example: raytx submit orders.json --saga place_order
     """
-    with report_errors(as_json=as_json), _open_twice(file) as stream:
-        from raytx.orchestrator.client.client import Client  # noqa: PLC0415
-        from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-        with Client(attach(data)) as client, Outcomes(keep_all=as_json) as outcomes:
-            with output.progress_bar() as progress:
-                count = _check(stream, file, client, saga, progress)
-                stream.seek(0)
-                checked = read_submissions(
-                    stream, client.deployment.app, saga, is_known=lambda _: True
-                )
-                found = submit_all(client, islice(checked, count), timeout)
-                missing, why = _collect(found, count, outcomes, progress)
-            outcomes.print_all()
-            if missing:
-                raise IndefiniteError(
-                    ErrorCode.PENDING,
-                    f"{why}, {missing} outcomes are unknown: submit the file again; "
-                    "a transaction with a key runs only once",
-                )
-            raise typer.Exit(outcomes.exit_code)
+    with (
+        _open_twice(file) as stream,
+        open_client(data) as client,
+        Outcomes(keep_all=as_json) as outcomes,
+    ):
+        with output.progress_bar() as progress:
+            count = _check(stream, file, client, saga, progress)
+            stream.seek(0)
+            checked = read_submissions(stream, client.deployment.app, saga, is_known=lambda _: True)
+            found = submit_all(client, islice(checked, count), timeout)
+            missing, why = _collect(found, count, outcomes, progress)
+        outcomes.print_all()
+    if missing:
+        raise IndefiniteError(
+            ErrorCode.PENDING,
+            f"{why}, {missing} outcomes are unknown: submit the file again; "
+            "a transaction with a key runs only once",
+        )
+    raise typer.Exit(outcomes.exit_code)
 
 
 def submit_all(
@@ -216,36 +211,16 @@ def _progress(
 
 
 def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str, Any]:
-    from raytx.orchestrator.client import handle, json_forms  # noqa: PLC0415 - slow to import
-
     app, stored = client.deployment.app, None
-    if json_forms.needs_log(app, saga, found):
-        with closing(LogReader(client.deployment.place.read_log())) as log:
+    if needs_log(app, saga, found):
+        with open_log(client.deployment.place) as log:
             stored = log.stored(found.transaction)
-    convert = partial(json_forms.json_results, app, saga, redacted=True, stored=stored)
-    if isinstance(found, handle.Waiting):
-        wait = json_forms.json_wait(found)
-        event = f"the event {found.event}" + (f" of item {found.item!r}" if found.item else "")
-        return {
-            "status": "WAITING",
-            "transaction": found.transaction,
-            "results": convert(found.results),
-            "code": "",
-            "message": f"waits for {event if found.event else 'a timer'} until {wait['until']}",
-            "waiting": wait,
-        }
-    return {
-        "status": str(found.status),
-        "transaction": found.transaction,
-        "results": convert(found.results) if found.has_results else None,
-        "results_missing": found.results_missing,
-        "code": found.code,
-        "message": redact(found.message),
-        "service": found.service,
-        "step": found.step,
-        "applied": found.applied,
-        "value": json_forms.json_flow_value(app, saga, found, redacted=True, stored=stored),
-    }
+    fields = json_outcome(app, saga, found, stored, redacted=True)
+    if isinstance(found, Outcome):
+        return fields | {"message": redact(found.message)}
+    event = f"the event {found.event}" + (f" of item {found.item!r}" if found.item else "")
+    message = f"waits for {event if found.event else 'a timer'} until {fields['waiting']['until']}"
+    return fields | {"status": "WAITING", "code": "", "message": message}
 
 
 def _collect(
@@ -293,15 +268,8 @@ def _check(
 def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
     """Return whether the log has a transaction with a key; opens the log when first asked."""
     with ExitStack() as stack:
-        logs: list[LogReader] = []
-
-        def is_known(key: str) -> bool:
-            if not logs:
-                log = LogReader(place_at(client.deployment.data_dir).read_log())
-                logs.append(stack.enter_context(closing(log)))
-            return logs[0].by_key(key) is not None
-
-        yield is_known
+        log = cache(lambda: stack.enter_context(open_log(place_at(client.deployment.data_dir))))
+        yield lambda key: log().by_key(key) is not None
 
 
 @contextmanager
@@ -510,13 +478,11 @@ class Outcomes:
         total = sum(self.counts.values())
         failed = total - self.counts["committed"]
         shown = self._first if total <= ROWS_MAX else self._failed
-        parts: list[RenderableType] = (
-            [output.outcome_lines([*map(_with_notes, shown)])] if shown else []
-        )
-        if total > ROWS_MAX and failed > len(shown):
-            parts.append(
-                Text(f"and {failed - len(shown):,} more that did not commit (--json lists all)")
-            )
+        parts: list[RenderableType] = []
+        if shown:
+            parts.append(output.outcome_lines([*map(_with_notes, shown)]))
+        if total > ROWS_MAX and (more := failed - len(shown)):
+            parts.append(Text(f"and {more:,} more that did not commit (--json lists all)"))
         return Group(*parts, Text(self._summary(total)))
 
     def _summary(self, total: int) -> str:
@@ -525,7 +491,7 @@ class Outcomes:
             for name, count in self.counts.items()
             if count
         )
-        return f"{total:,} transaction{'' if total == 1 else 's'}{': ' if counts else ''}{counts}"
+        return f"{plural(total, 'transaction')}{': ' if counts else ''}{counts}"
 
     def _reasons(self, status: str) -> str:
         codes = self._codes.get(status)

@@ -1,15 +1,10 @@
 """`raytx top`: a live view of a deployment's rates, latencies and states."""
 
-from __future__ import annotations
-
-import contextlib
-import json
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from rich.console import Group, RenderableType
@@ -17,21 +12,19 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import breakers_of, describe_pause
 from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
 from raytx.orchestrator.admin.waits import describe_lock, lock_waiters
 from raytx.orchestrator.cli import output
 from raytx.orchestrator.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
-from raytx.orchestrator.cli.output import report_errors, styled_state
+from raytx.orchestrator.cli.output import styled_state
+from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow, Status
-from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.deploy.attachment import Deployment
 
 LOG, ORCHESTRATOR = "log", "orchestrator"
 _BREAKER_STYLES = {"open": "bold red", "half_open": "yellow"}
@@ -121,23 +114,18 @@ def top(
 
     Example: raytx top --every 5
     """
-    with report_errors(as_json=as_json):
-        reader = StatusReader(data, timeout)
-        with closing(reader):
-            console, heading = output.console(), f"raytx top  {reader.place.data}"
-            if as_json or once or not console.is_terminal:
-                found, remarks = next(reader.frames(every))
-                if as_json:
-                    typer.echo(json.dumps(found | {"remarks": remarks}))
-                else:
-                    console.print(view(found, heading, remarks, console.width))
-                return
-            with (
-                contextlib.suppress(KeyboardInterrupt),
-                Live(console=console, screen=True, auto_refresh=False) as live,
-            ):
-                for found, remarks in reader.frames(every):
-                    live.update(view(found, heading, remarks, console.width), refresh=True)
+    console = output.console()
+    with closing(StatusReader(data, timeout)) as reader:
+        heading, frames = f"raytx top  {reader.place.data}", reader.frames(every)
+        if as_json or once or not console.is_terminal:
+            found, remarks = next(frames)
+            text = view(found, heading, remarks, console.width)
+            output.print_result(found | {"remarks": remarks}, text, as_json=as_json)
+            return
+        live = Live(console=console, screen=True, auto_refresh=False)
+        with suppress(KeyboardInterrupt), live:
+            for found, remarks in frames:
+                live.update(view(found, heading, remarks, console.width), refresh=True)
 
 
 class StatusReader:
@@ -145,15 +133,14 @@ class StatusReader:
 
     def __init__(self, data: Path, timeout_s: float) -> None:
         self.place, self._timeout_s = place_at(data), timeout_s
-        self._deployment = self._attach()
+        self._deployment = attach(self.place.path)
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
         """Yield a frame and its remarks (pauses and errors) at every interval, forever."""
         before, _, _ = self._read()
-        # Never set: rates are measured between two readings, so the time has to pass.
-        pause = threading.Event()
         while True:
-            pause.wait(every_s)
+            # Rates are measured between two readings, so the time has to pass
+            time.sleep(every_s)
             after, sleeping, remarks = self._read()
             yield frame(before, after, sleeping), remarks
             before = after
@@ -161,20 +148,15 @@ class StatusReader:
     def close(self) -> None:
         self._deployment.stop()
 
-    def _attach(self) -> Deployment:
-        from raytx.orchestrator.deploy.attachment import attach  # noqa: PLC0415
-
-        return attach(self.place.path)
-
     def _read(self) -> tuple[Sequence[Status], int | None, list[str]]:
         """Return the statuses, the number of sleeping flows, and remarks."""
         try:
             record = self.place.record()
             if record is not None and record.run != self._deployment.run:
                 self._deployment.stop()
-                self._deployment = self._attach()
+                self._deployment = attach(self.place.path)
             statuses = self._deployment.statuses(self._timeout_s)
-            with closing(LogReader(self.place.read_log())) as log:
+            with open_log(self.place) as log:
                 paused = [f"paused: {describe_pause(one)}" for one in log.pauses().paused]
                 return statuses, sum(log.sleeper_counts().values()), paused
         except RaytxError as error:

@@ -4,7 +4,6 @@ import contextlib
 import json
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
 from typing import Annotated, Any
 
 import msgspec
@@ -13,6 +12,8 @@ from msgspec.structs import asdict
 from rich.table import Table
 from rich.text import Text
 
+from raytx.orchestrator.admin.audit import audit as run_audit
+from raytx.orchestrator.admin.deployed import existing, import_app, open_log
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
 from raytx.orchestrator.admin.waits import awaited, wait_json
@@ -23,16 +24,14 @@ from raytx.orchestrator.cli.options import (
     Data,
     Filters,
     Json,
-    existing,
-    import_app,
-    with_filters,
+    app_path,
+    option,
 )
 from raytx.orchestrator.cli.output import (
     EXIT_BAD,
     EXIT_UNREACHABLE,
     print_note,
     print_result,
-    report_errors,
     styled_state,
 )
 from raytx.orchestrator.telemetry.event_log import iso
@@ -41,12 +40,7 @@ from raytx.orchestrator.transaction_log.names import (
     deployed_names,
     unknown_code_hint,
 )
-from raytx.orchestrator.transaction_log.reader import (
-    Change,
-    LogFollower,
-    LogReader,
-    TransactionSummary,
-)
+from raytx.orchestrator.transaction_log.reader import Change, LogFollower, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 
 WIDE = 130
@@ -55,14 +49,12 @@ _WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100, "until": 100}
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 
 
-@with_filters
 def list_transactions(
     *,
     data: Data = DATA_DEFAULT,
     filters: Filters,
     after: Annotated[
-        str | None,
-        typer.Option(metavar="ID", help="Show the next page, starting after this transaction."),
+        str | None, option("ID", "Show the next page, starting after this transaction.")
     ] = None,
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Transactions per page.")] = 50,
     as_json: Json = False,
@@ -75,20 +67,19 @@ def list_transactions(
 
     Example: raytx list --state aborted --service payment --since 15m
     """
-    with report_errors(as_json=as_json):
-        query = filters.query(limit=limit)
-        place = existing(data)
-        with closing(LogReader(place.read_log())) as log:
-            query = correct_names(query, log, lambda: deployed_names(place))
-            found = log.find(
-                msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
-            )
-            print_note("" if found else unknown_code_hint(query.code, log))
-        plain = [_summary_json(one) for one in found]
-        table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
-        print_result(
-            {"transactions": plain}, table if found else "no matching transactions", as_json=as_json
+    query = filters.query(limit=limit)
+    place = existing(data)
+    with open_log(place) as log:
+        query = correct_names(query, log, lambda: deployed_names(place))
+        found = log.find(
+            msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
         )
+        print_note("" if found else unknown_code_hint(query.code, log))
+    plain = [_summary_json(one) for one in found]
+    table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
+    print_result(
+        {"transactions": plain}, table if found else "no matching transactions", as_json=as_json
+    )
 
 
 def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
@@ -127,8 +118,7 @@ def _summary_json(one: TransactionSummary) -> dict[str, Any]:
 
 
 def _state(one: TransactionSummary) -> Text:
-    is_asleep = one.sleeping and not one.decided_ms
-    state = Text("sleeping", "cyan") if is_asleep else styled_state(one.state)
+    state = styled_state("sleeping" if one.sleeping and not one.decided_ms else one.state)
     return state.append(" parked", style="bold yellow") if one.parked else state
 
 
@@ -139,7 +129,6 @@ def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
     ]
 
 
-@with_filters
 def watch(
     transaction: Annotated[
         str | None,
@@ -162,22 +151,21 @@ def watch(
 
     Example: raytx watch --saga place_order --state aborted
     """
-    with report_errors(as_json=as_json):
-        query = filters.query()
-        place = existing(data)
-        with closing(LogReader(place.read_log())) as log:
-            query = correct_names(query, log, lambda: deployed_names(place))
-            print_note(unknown_code_hint(query.code, log))
-            transaction = transaction and log.identify(transaction, "ID")
-        last: Change | None = None
-        with LogFollower(place.read_log()) as follower, contextlib.suppress(KeyboardInterrupt):
-            changes = (
-                follower.changes(query, limit_s)
-                if transaction is None
-                else follower.transaction(transaction, limit_s)
-            )
-            for last in changes:
-                _print_change(last, as_json=as_json)
+    query = filters.query()
+    place = existing(data)
+    with open_log(place) as log:
+        query = correct_names(query, log, lambda: deployed_names(place))
+        print_note(unknown_code_hint(query.code, log))
+        transaction = transaction and log.identify(transaction, "ID")
+    last: Change | None = None
+    with LogFollower(place.read_log()) as follower, contextlib.suppress(KeyboardInterrupt):
+        changes = (
+            follower.changes(query, limit_s)
+            if transaction is None
+            else follower.transaction(transaction, limit_s)
+        )
+        for last in changes:
+            _print_change(last, as_json=as_json)
     if transaction is not None and last is not None:
         if last[1].code:
             raise typer.Exit(EXIT_BAD)
@@ -187,19 +175,18 @@ def watch(
 
 def _print_change(change: Change, *, as_json: bool) -> None:
     record, summary = change
-    console = output.console()
+    transaction = {
+        "transaction": summary.transaction,
+        "saga": summary.saga,
+        "business_key": redact(summary.business_key),
+        "sequence": record.sequence,
+    }
     for _, event in log_events(record):
-        transaction = {
-            "transaction": summary.transaction,
-            "saga": summary.saga,
-            "business_key": redact(summary.business_key),
-            "sequence": record.sequence,
-        }
         if as_json:
             plain = {name: value for name, value in asdict(event).items() if name != "source"}
             typer.echo(json.dumps({"time": iso(event.at_ms), **plain, **transaction}))
         else:
-            console.print(_line(event, transaction), soft_wrap=True)
+            output.console().print(_line(event, transaction), soft_wrap=True)
 
 
 def _line(event: TimelineEvent, transaction: dict[str, Any]) -> Text:
@@ -223,11 +210,10 @@ def audit(
 
     Example: raytx audit --data orders --json
     """
-    with report_errors(as_json=as_json):
-        from raytx.orchestrator.admin.audit import audit as run_audit  # noqa: PLC0415
-
-        place = existing(data)
-        with output.progress_bar() as progress:
-            report = run_audit(place.path, import_app(place, app, str(context.obj)), progress)
-        print_result(report.to_json(), output.audit_text(report), as_json=as_json)
+    place = existing(data)
+    with output.progress_bar() as progress:
+        report = run_audit(
+            place.path, import_app(place, app_path(place, app, str(context.obj))), progress
+        )
+    print_result(report.to_json(), output.audit_text(report), as_json=as_json)
     raise typer.Exit(0 if report.ok else EXIT_BAD)

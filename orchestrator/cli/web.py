@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import importlib.util
 import os
@@ -11,22 +12,20 @@ import socket
 import ssl
 import sys
 import webbrowser
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from raytx.orchestrator.cli.options import DATA_DEFAULT, AppPath, Data, app_path, existing
-from raytx.orchestrator.cli.output import report_errors
+from raytx.orchestrator.admin.deployed import existing
+from raytx.orchestrator.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 
 if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Iterable
-
     from raytx.orchestrator.console.security import Access
 
 CONSOLE_PORT_DEFAULT = 8300
@@ -54,42 +53,31 @@ Port = Annotated[
 ]
 TokenFile = Annotated[
     Path | None,
-    typer.Option(
-        metavar="FILE",
-        help=f"File with the bearer token that requests need; defaults to ${TOKEN_VARIABLE}.",
+    option(
+        "FILE", f"File with the bearer token that requests need; defaults to ${TOKEN_VARIABLE}."
     ),
 ]
 AllowedHosts = Annotated[
-    list[str] | None,
-    typer.Option(metavar="NAME", help="Host name to accept without a token; repeatable."),
+    list[str] | None, option("NAME", "Host name to accept without a token; repeatable.")
 ]
 AllowedOrigins = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="ORIGIN",
-        help="Let the pages of this web site call the API (CORS), such as https://shop.example; "
+    option(
+        "ORIGIN",
+        "Let the pages of this web site call the API (CORS), such as https://shop.example; "
         "repeatable.",
     ),
 ]
 PathPrefix = Annotated[
-    str,
-    typer.Option(
-        metavar="PATH", help="The path under which a proxy publishes the API, such as /shop."
-    ),
+    str, option("PATH", "The path under which a proxy publishes the API, such as /shop.")
 ]
 Webhooks = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="[SAGA=]URL",
-        help="Send the outcomes of a saga, or of all others, to this URL; repeatable.",
-    ),
+    option("[SAGA=]URL", "Send the outcomes of a saga, or of all others, to this URL; repeatable."),
 ]
 SecretFile = Annotated[
     Path | None,
-    typer.Option(
-        metavar="FILE",
-        help=f"File with the webhook secret (whsec_...); defaults to ${SECRET_VARIABLE}.",
-    ),
+    option("FILE", f"File with the webhook secret (whsec_...); defaults to ${SECRET_VARIABLE}."),
 ]
 Address = Annotated[
     str | None,
@@ -98,12 +86,8 @@ Address = Annotated[
 # For everything but connections: readers of the log, and the deployment's sockets
 FILES_RESERVED = 256
 
-Certificate = Annotated[
-    Path | None, typer.Option(metavar="PEM", help="Serve TLS with this certificate chain.")
-]
-PrivateKey = Annotated[
-    Path | None, typer.Option(metavar="PEM", help="Private key of the certificate.")
-]
+Certificate = Annotated[Path | None, option("PEM", "Serve TLS with this certificate chain.")]
+PrivateKey = Annotated[Path | None, option("PEM", "Private key of the certificate.")]
 
 
 class WebServer(NamedTuple):
@@ -135,8 +119,7 @@ def console(
         bool, typer.Option("--new-token", help="Generate a new token and revoke the old one.")
     ] = False,
     allow_host: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME", help="Additional host name of this console; repeatable."),
+        list[str] | None, option("NAME", "Additional host name of this console; repeatable.")
     ] = None,
     certificate: Certificate = None,
     private_key: PrivateKey = None,
@@ -146,18 +129,17 @@ def console(
 
     Example: raytx console --data orders --open
     """
-    with report_errors(as_json=False):
-        check_packages("console", CONSOLE_PACKAGES)
-        place = existing(data)
-        check_certificate(certificate, private_key)
-        with listen(host, port) as listener:
-            server = WebServer(host, listener, certificate, private_key)
-            access = _access(place, server, allow_host or [], login=login, new_token=new_token)
-            typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
-            _print_token(access, place)
-            if open_browser:
-                webbrowser.open(server.url)
-            _run_console(place, app_path(place, app, str(context.obj)), access, server)
+    check_packages("console", CONSOLE_PACKAGES)
+    place = existing(data)
+    check_certificate(certificate, private_key)
+    with listen(host, port) as listener:
+        server = WebServer(host, listener, certificate, private_key)
+        access = _access(place, server, allow_host or [], login=login, new_token=new_token)
+        typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
+        _print_token(access, place)
+        if open_browser:
+            webbrowser.open(server.url)
+        _run_console(place, app_path(place, app, str(context.obj)), access, server)
 
 
 def _access(
@@ -242,33 +224,30 @@ def serve(
 
     Example: raytx serve --data orders --port 8400
     """
-    with report_errors(as_json=False):
-        check_packages("serve", API_PACKAGES)
-        check_certificate(certificate, private_key)
-        token = _token(token_file, host)
-        urls = _webhooks(webhook or [])
-        secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
-        # The packages of the extra, and Ray's client, take a second to import
-        from raytx.orchestrator.client.client import connect  # noqa: PLC0415
-        from raytx.orchestrator.serve.app import create_app  # noqa: PLC0415
+    check_packages("serve", API_PACKAGES)
+    check_certificate(certificate, private_key)
+    token = _token(token_file, host)
+    urls = _webhooks(webhook or [])
+    secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
+    # The packages of the extra, and Ray's client, take a second to import
+    from raytx.orchestrator.client.client import connect  # noqa: PLC0415
+    from raytx.orchestrator.serve.app import create_app  # noqa: PLC0415
 
-        place = place_at(data)
-        with (
-            listen(host, port) as listener,
-            connect(
-                place.path, app=app_path(place, app, str(context.obj)), address=address
-            ) as client,
-        ):
-            api = create_app(
-                client,
-                token=token,
-                allowed_hosts=allow_host or [],
-                webhooks=urls,
-                webhook_secret=secret,
-                allowed_origins=allow_origin or [],
-                path_prefix=path_prefix,
-            )
-            _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
+    place = place_at(data)
+    with (
+        listen(host, port) as listener,
+        connect(place.path, app=app_path(place, app, str(context.obj)), address=address) as client,
+    ):
+        api = create_app(
+            client,
+            token=token,
+            allowed_hosts=allow_host or [],
+            webhooks=urls,
+            webhook_secret=secret,
+            allowed_origins=allow_origin or [],
+            path_prefix=path_prefix,
+        )
+        _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
 
 
 def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:

@@ -39,38 +39,38 @@ from raytx.orchestrator.values.json_documents import (
 )
 from raytx.orchestrator.values.redaction import redact
 
+# Service, query and request, by label
+Queries = Mapping[str, tuple[str, str, Any]]
+_COPIED = ("transaction", "results_missing", "code", "message", "service", "step", "applied")
 
-def json_results(
+
+def json_outcome(
     app: App,
     saga: str,
-    results: Mapping[str, Any],
+    found: Outcome | Waiting,
+    stored: StoredTransaction | None,
     *,
     redacted: bool = False,
-    stored: StoredTransaction | None = None,
 ) -> dict[str, Any]:
-    """Convert an outcome's results, by step name; `saga` may be "", and see `needs_log`."""
+    """Convert an outcome, or a sleeper's progress; `saga` may be "", and see `needs_log`."""
     sagas, steps = _candidates(app, saga, stored), _logged_steps(stored)
-    return {
-        step: json_value(
-            _result_models(app, sagas, step, steps.get(step)), result, redacted=redacted
-        )
-        for step, result in results.items()
+    results: dict[str, Any] = {}
+    for one in found.encoded:
+        models = _result_models(app, sagas, one.step, steps.get(one.step))
+        results[one.step] = json_value(models, decode_plain(one.result), redacted=redacted)
+    if isinstance(found, Waiting):
+        since, until = (iso(round(time.timestamp() * 1000)) for time in (found.since, found.until))
+        wait = {"event": found.event, "item": found.item, "since": since, "until": until}
+        return {"transaction": found.transaction, "results": results, "waiting": wait}
+    value = None
+    if found.encoded_value:
+        plain = decode_plain(found.encoded_value)
+        value = json_value(_value_models(sagas), plain, redacted=redacted)
+    return {name: getattr(found, name) for name in _COPIED} | {
+        "status": found.status.value,
+        "results": results if found.has_results else None,
+        "value": value,
     }
-
-
-def json_flow_value(
-    app: App,
-    saga: str,
-    outcome: Outcome,
-    *,
-    redacted: bool = False,
-    stored: StoredTransaction | None = None,
-) -> Any:
-    """Convert what a flow returned; None for other outcomes."""
-    if not outcome.encoded_value:
-        return None
-    models = _value_models(_candidates(app, saga, stored))
-    return json_value(models, decode_plain(outcome.encoded_value), redacted=redacted)
 
 
 def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
@@ -87,22 +87,13 @@ def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
     )
 
 
-def json_wait(wait: Waiting) -> dict[str, str]:
-    since, until = (iso(round(time.timestamp() * 1000)) for time in (wait.since, wait.until))
-    return {"event": wait.event, "item": wait.item, "since": since, "until": until}
-
-
 def json_answer(app: App, service: str, name: str, answer: Any, *, redacted: bool = False) -> Any:
     known = query_of(app, service, name)
     return json_value([known.answer] if known else [], answer, redacted=redacted)
 
 
 def json_snapshot(
-    app: App,
-    queries: Mapping[str, tuple[str, str, Any]],
-    found: Snapshot,
-    *,
-    redacted: bool = False,
+    app: App, queries: Queries, found: Snapshot, *, redacted: bool = False
 ) -> dict[str, Any]:
     """Refusals are listed apart, since an answer may have the same fields as one."""
     answers, refused = {}, {}
@@ -142,6 +133,10 @@ def exact_request(app: App, service: str, name: str, document: Any) -> Any:
         return document
     check_names(name, known.request, document)
     return _read_exactly(name, known.request, document)
+
+
+def exact_requests(app: App, queries: Queries) -> Queries:
+    return {label: (*one[:2], exact_request(app, *one)) for label, one in queries.items()}
 
 
 def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:

@@ -19,7 +19,13 @@ from raytx.orchestrator.console.security import NAME_DEFAULT, RequestRefused
 from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.core.records import FlowRecords, StoredTransaction
 from raytx.orchestrator.core.tx import Event
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    invalid_input,
+)
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.json_documents import read_document, read_model
@@ -147,7 +153,7 @@ def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int 
     if sent is None:
         return waits.get(str(len(records.stages) - 1)) if records.wait else None
     if sent and sent not in waits:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"stage: it is not a wait for {event.name}")
+        raise invalid_input(f"stage: it is not a wait for {event.name}")
     return waits.get(sent)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -13,14 +12,14 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from raytx.orchestrator.admin.deployed import import_app, open_log
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.records import Pause, StoredTransaction
-from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
@@ -73,11 +72,8 @@ class Queries:
     @cached_property
     def app(self) -> App:
         record = self.place.record()
-        if record is not None:
-            sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
-            self._app_run = record.run
-            add_deployed_code(self.place, self._app_path)
-        return load_app(self._app_path)
+        self._app_run = record.run if record else ""
+        return import_app(self.place, self._app_path)
 
     @property
     def is_app_outdated(self) -> bool:
@@ -187,7 +183,7 @@ class Queries:
         return Observed(actors=actors, backlog=backlog, now_ms=now_ms, losses=losses)
 
     def _log(self) -> closing[LogReader]:
-        return closing(LogReader(self.place.read_log()))
+        return open_log(self.place)
 
 
 def _redacted(one: TransactionSummary) -> TransactionSummary:

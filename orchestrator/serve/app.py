@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import asynccontextmanager, closing, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -21,12 +21,14 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
 from raytx.orchestrator.client.json_forms import (
     event_models,
     exact_event,
     exact_request,
+    exact_requests,
     json_answer,
     json_snapshot,
     needs_log,
@@ -37,7 +39,14 @@ from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import fingerprint_of
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    unreachable_error,
+)
 from raytx.orchestrator.serve.access import HttpAccess, prefix_middleware
 from raytx.orchestrator.serve.documents import (
     COMMITTED,
@@ -51,7 +60,6 @@ from raytx.orchestrator.serve.documents import (
     encode,
     misfit,
     problem,
-    sleeper_document,
 )
 from raytx.orchestrator.serve.openapi import ApiPages
 from raytx.orchestrator.serve.requests import (
@@ -161,8 +169,8 @@ def ray_serve_app(
     try:
         from ray import serve  # noqa: PLC0415 - an extra of Ray
     except ImportError as error:
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
+        raise config_error(
+            f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
         ) from None
     # A replica may run on another machine, which lacks this machine's directory for a URL
     location = str(data if is_url(data) else named_directory(data))
@@ -353,7 +361,7 @@ class HttpApi:
     async def _snapshot(self, request: Request) -> Response:
         app, given = self._client.deployment.app, queries_of(await object_of(request))
         try:
-            queries = {label: (*one[:2], exact_request(app, *one)) for label, one in given.items()}
+            queries = exact_requests(app, given)
             found = await self._client.snapshot(queries, timeout_s=ANSWER_S_MAX)
         except DefiniteError as error:
             if error.code != ErrorCode.INVALID_INPUT:
@@ -387,9 +395,8 @@ class HttpApi:
         finally:
             if gives_up:
                 self._give_up(handle)
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            "the deployment does not answer: the request may or may not have been executed",
+        raise unreachable_error(
+            "the deployment does not answer: the request may or may not have been executed"
         )
 
     async def _progress(self, handle: Handle, wait: _Wait, until_s: float) -> Outcome | Waiting:
@@ -418,15 +425,13 @@ class HttpApi:
         begun, wait = stored.begun, waiting_in(stored)
         if wait is None:
             return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
-        return sleeper_document(wait, begun.key, self._client.deployment.app, begun.saga, stored)
+        return as_document(wait, begun.key, self._client.deployment.app, begun.saga, stored)
 
     async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
         app, stored = self._client.deployment.app, None
         if needs_log(app, saga, found):
             stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
-        if isinstance(found, Waiting):
-            return sleeper_document(found, key, app, saga, stored)
-        return as_document(found, app, saga, stored)
+        return as_document(found, key, app, saga, stored)
 
     async def _within(self, handle: Awaitable[Any], limit_s: float) -> Any:
         async with asyncio.timeout(POLL_S if self._ending else limit_s) as wait:
@@ -440,7 +445,7 @@ class HttpApi:
         """Read the log. A failure says nothing about the transaction, so it is never definite."""
 
         def read() -> StoredTransaction | None:
-            with closing(LogReader(self._client.deployment.place.read_log())) as log:
+            with open_log(self._client.deployment.place) as log:
                 return find(log)
 
         try:
@@ -449,9 +454,7 @@ class HttpApi:
             if (now_s := time.monotonic()) >= self._next_warning_s:
                 self._next_warning_s = now_s + ANSWER_S_MAX
                 logging.getLogger("raytx").warning("the log cannot be read: %s", redact(str(error)))
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, "the transaction log cannot be read now: retry later"
-            ) from None
+            raise unreachable_error("the transaction log cannot be read now: retry later") from None
 
     def _answer(
         self, request: Request, found: Transaction | AcceptedEvent, status: int

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raytx.orchestrator.client.handle import Outcome, Waiting
-from raytx.orchestrator.client.json_forms import json_flow_value, json_results, json_wait
+from raytx.orchestrator.client.json_forms import json_outcome
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.errors import (
     CATALOGUE,
@@ -147,48 +147,18 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def as_document(
-    outcome: Outcome,
-    app: App | None = None,
-    saga: str = "",
-    stored: StoredTransaction | None = None,
+    found: Outcome | Waiting, key: str, app: App, saga: str, stored: StoredTransaction | None
 ) -> Transaction:
-    """The document of an outcome, without file names or source lines of the server.
-
-    Results take the JSON form of the app's models; without an app they stay plain data.
-    """
-    message = outcome.message
-    if reveals_server(outcome.code, message):
-        meaning = CATALOGUE[ErrorCode(outcome.code)].meaning
-        message = f"{meaning}; `raytx show {outcome.transaction}` has the details"
-    results = outcome.results if outcome.has_results else None
-    if results and app is not None:
-        results = json_results(app, saga, results, stored=stored)
-    return Transaction(
-        transaction=outcome.transaction,
-        status=outcome.status.value,
-        key=outcome.key or None,
-        results=results,
-        results_missing=outcome.results_missing,
-        code=outcome.code,
-        message=message,
-        service=outcome.service,
-        step=outcome.step,
-        attempts=outcome.attempts,
-        applied=outcome.applied,
-        value=app and json_flow_value(app, saga, outcome, stored=stored),
-    )
-
-
-def sleeper_document(
-    wait: Waiting, key: str, app: App, saga: str, stored: StoredTransaction | None
-) -> Transaction:
-    return Transaction(
-        transaction=wait.transaction,
-        status=OPEN,
-        key=key or None,
-        results=json_results(app, saga, wait.results, stored=stored),
-        waiting=Wait(**json_wait(wait)),
-    )
+    """The document of an outcome or a sleeper, without file names or source lines of the server."""
+    fields = json_outcome(app, saga, found, stored)
+    if isinstance(found, Waiting):
+        fields |= {"status": OPEN, "waiting": Wait(**fields["waiting"])}
+    else:
+        fields["attempts"] = found.attempts
+        if reveals_server(found.code, found.message):
+            meaning = CATALOGUE[ErrorCode(found.code)].meaning
+            fields["message"] = f"{meaning}; `raytx show {found.transaction}` has the details"
+    return Transaction(key=key or None, **fields)
 
 
 def reveals_server(code: str, message: str) -> bool:

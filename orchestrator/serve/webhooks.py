@@ -17,19 +17,26 @@ import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 from http import HTTPStatus
 from itertools import islice
 from typing import Final, NamedTuple, Self
 
 import msgspec
 
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Outcome
 from raytx.orchestrator.client.json_forms import needs_log
 from raytx.orchestrator.core.records import Decided, StoredTransaction
 from raytx.orchestrator.core.retry import RetryPolicy
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+)
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
     Signer,
@@ -95,9 +102,7 @@ class Webhooks:
     def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
         for saga, url in urls.items():
             if not is_http_url(url):
-                raise DefiniteError(
-                    ErrorCode.CONFIG, f"webhook of {saga}: write a URL, https://HOST/PATH"
-                )
+                raise config_error(f"webhook of {saga}: write a URL, https://HOST/PATH")
             if saga != ALL_SAGAS:
                 client.deployment.app.saga(saga)
         configured_proxy()
@@ -176,7 +181,7 @@ class Webhooks:
     def _load(self) -> None:
         """Read the stored position; without one, start at the end of the log."""
         stored = msgspec.convert(self._place.read_note(WEBHOOKS), WebhookState | None)
-        with closing(LogReader(self._place.read_log())) as log:
+        with open_log(self._place) as log:
             self._position = log.end
             if stored is not None and stored.log == log.uuid:
                 self._position = log.resume(Position(stored.history, stored.sequence))
@@ -193,7 +198,7 @@ class Webhooks:
 
         Returns the new position, the sagas that are behind it, and the transactions.
         """
-        with closing(LogReader(self._place.read_log())) as log:
+        with open_log(self._place) as log:
             history, head = log.resume(self._position)
             # A failover may have cut off the end of the log
             behind = {saga: min(last, head) for saga, last in self._behind.items()}
@@ -261,18 +266,16 @@ class Webhooks:
         app, stored = self._client.deployment.app, None
         if needs_log(app, found.saga, outcome):
             stored = await asyncio.to_thread(self._stored, found.transaction)
-        document = as_document(outcome, app, found.saga, stored)
-        return encode(
-            Event(
-                type="transaction.committed" if outcome.committed else "transaction.aborted",
-                timestamp=iso(found.decided_ms),
-                saga=found.saga,
-                data=msgspec.structs.replace(document, key=found.key),
-            )
+        event = Event(
+            type="transaction.committed" if outcome.committed else "transaction.aborted",
+            timestamp=iso(found.decided_ms),
+            saga=found.saga,
+            data=as_document(outcome, found.key, app, found.saga, stored),
         )
+        return encode(event)
 
     def _stored(self, transaction: str) -> StoredTransaction | None:
-        with closing(LogReader(self._place.read_log())) as log:
+        with open_log(self._place) as log:
             return log.stored(transaction)
 
 

@@ -9,11 +9,10 @@ from typing import Any, Self
 import pytest
 from typer.testing import CliRunner
 
+from raytx.orchestrator.cli import options
 from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.client import client as client_module
 from raytx.orchestrator.client.handle import QueryHandle
 from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.deploy import attachment
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from unit.serve.till import APP
 
@@ -51,8 +50,8 @@ class Client:
 
 @pytest.fixture(autouse=True)
 def deployment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "Client", Client)
-    monkeypatch.setattr(attachment, "attach", lambda data: data)
+    monkeypatch.setattr(options, "Client", Client)
+    monkeypatch.setattr(options, "attach", lambda data: data)
 
 
 def run(*arguments: str) -> Any:

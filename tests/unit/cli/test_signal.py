@@ -9,9 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 from typer.testing import CliRunner
 
+from raytx.orchestrator.cli import options
 from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.client import client as client_module
-from raytx.orchestrator.deploy import attachment
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.console import market
 from unit.console.site import write_log
@@ -23,8 +22,8 @@ def client(tmp_path, monkeypatch: pytest.MonkeyPatch) -> Any:
     write_log(place, market.flow_records(), services=market.app.by_service)
     found = MagicMock(deployment=SimpleNamespace(app=market.app, place=place))
     found.__enter__.return_value = found
-    monkeypatch.setattr(client_module, "Client", lambda _: found)
-    monkeypatch.setattr(attachment, "attach", lambda data: data)
+    monkeypatch.setattr(options, "Client", lambda _: found)
+    monkeypatch.setattr(options, "attach", lambda data: data)
     return found
 
 

@@ -14,6 +14,7 @@ from raytx.orchestrator.core.records import AppendResult, AppendStatus, State, S
 from raytx.orchestrator.core.saga import Saga, encode_plain
 from raytx.orchestrator.serve.documents import as_document
 from unit.core.coordinator_bench import CALLER, CoreBench, Input, commands, outcomes, saga, step
+from unit.serve.till import APP
 
 RESULTS = {"a": {"of": "a"}, "b": {"of": "b"}}
 
@@ -74,7 +75,7 @@ def test_a_commit_keeps_its_results(deployed):
 def test_the_result_of_a_removed_service_is_reported_as_missing():
     outcome = looked_up(CoreBench(saga(step("a"))), ended())
     assert (outcome.results_missing, outcome.results) == (True, {"a": RESULTS["a"]})
-    assert as_document(outcome).results_missing
+    assert as_document(outcome, "", APP, "", None).results_missing
 
 
 def test_a_commit_of_an_earlier_release_does_not_wait_for_an_added_step():
@@ -97,7 +98,7 @@ def test_results_that_are_gone_are_never_an_empty_mapping(deployed, changed, wat
     outcome = looked_up(bench, ended(**changed))
     assert outcome.committed
     assert "results_missing=True" in repr(outcome)
-    assert as_document(outcome).results is None
+    assert as_document(outcome, "", APP, "", None).results is None
     with pytest.raises(MissingResultsError, match="has committed"):
         _ = outcome.results
 

@@ -1,0 +1,36 @@
+"""Opens the log and the app of a deployment, whether or not it is running."""
+
+import sys
+from contextlib import closing
+from pathlib import Path
+
+from raytx.orchestrator.deploy.code_copy import add_deployed_code
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.reader import LogReader
+
+
+def open_log(place: Place) -> closing[LogReader]:
+    return closing(LogReader(place.read_log()))
+
+
+def existing(data: Path) -> Place:
+    """Return the data location, or raise E_DATA_DIR if no deployment has ever run there."""
+    place = place_at(data)
+    if not place.exists():
+        raise DefiniteError(
+            ErrorCode.DATA_DIR,
+            f"{place.data}: no deployment ever ran there; name its data directory with --data",
+        )
+    return place
+
+
+def import_app(place: Place, path: str) -> App:
+    """Import an app with the deployment's module search path, or raise E_CONFIG."""
+    record = place.record()
+    if record is not None:
+        sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
+    add_deployed_code(place, path)
+    return load_app(path)
