@@ -75,12 +75,11 @@ def _place(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
     seeding = replace(plan, orders=count, warm_up=0, further=0)
     workload = orders.workload_of(seeding)
     orders.warm_up(client, workload, seeding)
+    waits = {"review_ms": WEEK_MS} if plan.sleepers else {}
 
     def submit(number: int) -> Any:
         work = workload.work(number)
-        if not plan.sleepers:
-            return client.submit(work.saga, work.input, key=work.key)
-        return client.submit(work.saga, work.input | {"review_ms": WEEK_MS}, key=work.key).waiting()
+        return client.submit(work.saga, work.input | waits, key=work.key).waiting()
 
     began_s = time.perf_counter()
     _request_all(submit, range(count), plan.concurrency)
