@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -20,23 +20,17 @@ from raytx.actors.runtime.async_calls import (
     Report,
     working,
 )
-from raytx.actors.runtime.batch import UNASKED, BatchRunner, Outcome, Work, run_batch
+from raytx.actors.runtime.batch import UNASKED, BatchRunner, Outcome, Work, finish_first, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
-from raytx.actors.runtime.ledger import answer, finish_first
+from raytx.actors.runtime.ledger import answer
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
 from raytx.actors.runtime.query import Query, bind_queries
-from raytx.actors.runtime.query_server import (
-    QueryServer,
-    decode_queries,
-    encode_answers,
-    refuse_all,
-)
+from raytx.actors.runtime.query_server import QueryServer, refuse_all
 from raytx.actors.runtime.serializable import SerializableRunner, runner_for
 from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.runtime.views import Stamps, UndoLog, View
 from raytx.orchestrator.core.ids import partition_in
 from raytx.orchestrator.core.messages import (
@@ -45,16 +39,16 @@ from raytx.orchestrator.core.messages import (
     CommandBatch,
     Inquiry,
     Kind,
-    Position,
     QueryBatch,
     QueryReply,
+    QueryReplyBatch,
     Reply,
     ReplyBatch,
     Status,
     decode_batch,
 )
 from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.core.settings import FaultSettings, LogLevel
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
@@ -63,7 +57,6 @@ from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
-from raytx.orchestrator.values.codec import encode_plain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -87,46 +80,9 @@ SWEEP_AGAIN_S = 60.0
 # Waiters that the status lists
 WAITS_SHOWN_MAX = 100
 
-T = TypeVar("T")
-
-
 _ROLLBACK = Kind.ROLLBACK
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-
-
-class OwnerPort(Protocol):
-    """The calls of a service to the transaction log and to the shards."""
-
-    async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
-        """Ask for the decisions of prepared steps.
-
-        Returns:
-            Commits and rollbacks for the steps that are decided; ask again for the others later.
-
-        Raises:
-            IndefiniteError: no shard answered; if some did, their answers are returned.
-        """
-
-    async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
-        """Make routine inquiries, such as wounds; returns the answers that arrive."""
-
-    async def position(self) -> Position:
-        """Return the log's present position; raises `IndefiniteError` if it does not answer."""
-
-    async def register(self, name: str, uuid: str, sequence: int) -> str:
-        """Register a service's database at the transaction log.
-
-        Args:
-            name: of the service.
-            uuid: of its database.
-            sequence: how many transactions the database has committed.
-
-        Returns:
-            Why the log refuses this database, "" if it accepts it.
-
-        Raises:
-            IndefiniteError: the log did not answer.
-        """
+_QUERIES = msgspec.msgpack.Decoder(QueryBatch)
 
 
 class ServiceProcess(Process):
@@ -182,11 +138,6 @@ class ServiceActor(Actor):
     A restarted actor opens the same database and continues. A reply is sent after the commit that
     makes it true. A commit that fails ends the process, since its outcome is unknown. If the
     database is refused, the actor does not try again: it stays up and reports why.
-
-    Args:
-        spec: the service to run.
-        owner: calls log and shards; None for those of the deployment.
-        process: the actor runs in it.
     """
 
     _process: ServiceProcess
@@ -194,7 +145,7 @@ class ServiceActor(Actor):
     def __init__(
         self,
         spec: ParticipantSpec,
-        owner: OwnerPort | None = None,
+        owner: RemoteOwners | None = None,
         process: ServiceProcess | None = None,
     ) -> None:
         name, process = service_actor(spec.name), process or ServiceProcess()
@@ -245,15 +196,8 @@ class ServiceActor(Actor):
     async def exchange(self, payload: bytes) -> bytes:
         """Take a shard's messages, and return the replies that are ready, also to earlier ones.
 
-        Args:
-            payload: msgpack of `CommandBatch`.
-
-        Returns:
-            Msgpack of `ReplyBatch`.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT: the payload is not a batch of this schema; nothing was
-                done.
+        The payload is a `CommandBatch` and the result a `ReplyBatch`, as msgpack. Any other payload
+        raises E_INVALID_INPUT and changes nothing.
         """
         batch = decode_batch(_COMMANDS, payload)
         if self._state != "serving" and batch.commands and not await self._serves():
@@ -277,33 +221,21 @@ class ServiceActor(Actor):
         return _encode_replies(replies, self._server.session_id(peer))
 
     async def query(self, payload: bytes) -> bytes:
-        """Answer the queries of a client, from what is committed, or at the position of a snapshot.
+        """Answer a `QueryBatch` from the committed state, or at the position of a snapshot."""
+        replies = await self._answer(decode_batch(_QUERIES, payload))
+        return encode(QueryReplyBatch(SCHEMA_VERSION, replies))
 
-        Args:
-            payload: msgpack of `QueryBatch`.
-
-        Returns:
-            Msgpack of `QueryReplyBatch`, with a reply to each.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT: the payload is not a batch of this schema.
-        """
-        batch = decode_queries(payload)
+    async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
         if self._state != "serving" and not await self._serves():
-            return encode_answers(refuse_all(batch.queries, *self._why_not_serving()))
+            return refuse_all(batch.queries, *self._why_not_serving())
         if self._query_server is None:
             found = self._process.load_queries(self._spec)
             self._query_server = QueryServer(
                 self._spec.name, found, self._store, self._writer, self._runner.quarantine
             )
-        if batch.position is None:
-            return encode_answers(await self._query_server.answer(batch.queries))
-        return encode_answers(await self._answer_at(batch.position, batch, self._query_server))
-
-    async def _answer_at(
-        self, position: Position, batch: QueryBatch, server: QueryServer
-    ) -> list[QueryReply]:
-        name = self._spec.name
+        name, server, position = self._spec.name, self._query_server, batch.position
+        if position is None:
+            return await server.answer(batch.queries)
         if why := self._runner.why_no_snapshots():
             message = f"service {name!r} cannot be part of a snapshot: {why}; use a plain query"
             return refuse_all(batch.queries, ErrorCode.INVALID_INPUT, message)
@@ -314,14 +246,6 @@ class ServiceActor(Actor):
             return refuse_all(batch.queries, ErrorCode.NOT_READY, message)
         view = partial(View, name, self._operations, self._store, position, undo=undo)
         return await server.answer(batch.queries, lambda: view(locks=self._runner.locks))
-
-    async def describe(self, transaction: str) -> bytes:
-        """Read the ledger rows of one transaction: msgpack of a list of `LedgerRow`.
-
-        Raises:
-            DefiniteError: E_STORE_REFUSED.
-        """
-        return await asyncio.to_thread(_describe, self._spec, transaction)
 
     async def status(self) -> bytes:
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
@@ -385,7 +309,7 @@ class ServiceActor(Actor):
             self._spec.name,
             operations,
             self._enqueue,
-            self._reply_to_failed_calls,
+            self._report,
             self._failed,
             thread=thread,
             provider=provider,
@@ -496,9 +420,7 @@ class ServiceActor(Actor):
 
     def _finish_batch(self, outcomes: list[Outcome]) -> None:
         self._meter.finished(len(outcomes), self._monotonic_s())
-        if self._spans is not None:
-            self._spans.delivered(outcomes)
-        self._deliver(outcomes)
+        self._report(outcomes)
         if self._locking is not None:
             self._follow_locks(self._locking, outcomes)
         self._running = False
@@ -540,7 +462,7 @@ class ServiceActor(Actor):
         self._meter.wounds += sum(inquiry.wound for inquiry in inquiries)
         self._obey(await self._owner.ask_holders(inquiries))
 
-    def _reply_to_failed_calls(self, outcomes: list[Outcome]) -> None:
+    def _report(self, outcomes: list[Outcome]) -> None:
         if self._spans is not None:
             self._spans.delivered(outcomes)
         self._deliver(outcomes)
@@ -571,9 +493,9 @@ class ServiceActor(Actor):
                 self._in_doubt.remove(key)
                 self._async_calls.finished(key)
             elif status is Status.VIOLATION:
-                self._log_violation(reply)
+                self._log_reply("violation", "ERROR", reply, reply.kind.name)
             if debug:
-                self._log_step(reply)
+                self._log_reply("step", "DEBUG", reply, f"{reply.kind.name} {status.name}")
             if work.peer:
                 by_peer.setdefault(work.peer, []).append(reply)
         for peer, replies in by_peer.items():
@@ -598,27 +520,14 @@ class ServiceActor(Actor):
         if work.command.kind is Kind.PREPARE:
             self._in_doubt.refresh((work.command.transaction, work.command.step), now_ms)
 
-    def _log_step(self, reply: Reply) -> None:
+    def _log_reply(self, event: str, level: LogLevel, reply: Reply, status: str) -> None:
         log_event(
-            "step",
-            level="DEBUG",
+            event,
+            level=level,
             transaction=reply.transaction,
             service=self._spec.name,
             step=reply.step,
-            status=f"{reply.kind.name} {reply.status.name}",
-            attempt=reply.attempt,
-            code=reply.code,
-            message=reply.message,
-        )
-
-    def _log_violation(self, reply: Reply) -> None:
-        log_event(
-            "violation",
-            level="ERROR",
-            transaction=reply.transaction,
-            service=self._spec.name,
-            step=reply.step,
-            status=reply.kind.name,
+            status=status,
             attempt=reply.attempt,
             code=reply.code,
             message=reply.message,
@@ -679,7 +588,7 @@ class ServiceActor(Actor):
             return []
         waiting = [*self._batch, *self._pending]
         new, self._reported = waiting[self._reported :], len(waiting)
-        return [Report(work.peer, working(work.command)) for work in new if work.peer]
+        return working(new)
 
     async def _inquire_all(self, due: list[Key]) -> None:
         """Ask for the decisions of steps that have been prepared for too long."""
@@ -840,14 +749,6 @@ def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:
 
 def _encode_replies(replies: list[Reply], session: str = "") -> bytes:
     return encode(ReplyBatch(SCHEMA_VERSION, replies, session))
-
-
-def _describe(spec: ParticipantSpec, transaction: str) -> bytes:
-    reader = StoreReader(place_at(spec.data_dir).read_service(spec.name))
-    try:
-        return encode_plain(list(reader.rows(transaction)))
-    finally:
-        reader.close()
 
 
 def _in_ms(seconds: float) -> int:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import UNASKED, Outcome, RefusedRequest, call_outside
 from raytx.actors.runtime.quarantine import CALLING
 from raytx.orchestrator.core.messages import Kind, Reply, Status
@@ -92,10 +94,10 @@ class AsyncCalls:
         self._settled_s: dict[Key, float] = {}
 
     def __len__(self) -> int:
-        return len(self._calls)
+        return len(self._calls.pending)
 
     def __contains__(self, key: Key) -> bool:
-        return key in self._calls
+        return key in self._calls.pending
 
     def start(self, work: Work) -> None:
         """Make the call for a message, or let it wait for the one that is running for its step."""
@@ -126,13 +128,10 @@ class AsyncCalls:
                 self._resume(waiting)
 
     def reports(self) -> list[Report]:
-        return self._calls.reports(_now_ms()) if self._calls else []
-
-    def tasks(self) -> list[asyncio.Task[None]]:
-        return [task for running in self._running.values() for task in running]
+        return self._calls.reports(_now_ms())
 
     async def close(self) -> None:
-        tasks = self.tasks()
+        tasks = [task for running in self._running.values() for task in running]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -166,17 +165,7 @@ class AsyncCalls:
                     raise
             elif not is_app_error(error):
                 raise
-            # The message of an error that needs no traceback
-            known = ""
-            if isinstance(error, _TooLongError):
-                known = str(error)
-            elif isinstance(error, RefusedRequest):
-                # The model has changed since the prepare
-                known = error.args[1]
-            elif isinstance(error, RaytxError):
-                # Raised on purpose
-                known = clipped(redact(error.message))
-            self._failed(key, command, error, known)
+            self._failed(key, command, error)
             return
         if operation.is_async:
             self._provider.answered()
@@ -235,7 +224,8 @@ class AsyncCalls:
         async with self._slots:
             return await self._run(operation, command, run)
 
-    def _failed(self, key: Key, command: Command, error: BaseException, known: str) -> None:
+    def _failed(self, key: Key, command: Command, error: BaseException) -> None:
+        known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)
         message = known or describe_failure(error)
         # A request that cannot be read was not sent to anybody
@@ -265,6 +255,16 @@ class _TooLongError(TimeoutError):
     """A call exceeded `call_ms_max`."""
 
 
+def _expected_message(error: BaseException) -> str:
+    """The message of an error that needs no traceback; "" for any other."""
+    if isinstance(error, RefusedRequest):
+        # The model has changed since the prepare
+        return str(error.args[1])
+    if isinstance(error, RaytxError):
+        return clipped(redact(error.message))
+    return str(error) if isinstance(error, _TooLongError) else ""
+
+
 def _now_ms() -> int:
     return int(asyncio.get_running_loop().time() * 1_000)
 
@@ -276,33 +276,30 @@ class Report(NamedTuple):
     reply: Reply
 
 
+def working(works: Iterable[Work], calls: int = 0) -> list[Report]:
+    """Report that messages are being worked on, with the number of calls made for them."""
+    return [
+        Report(work.peer, ledger.answer(work.command, Status.WORKING, calls=calls))
+        for work in works
+        if work.peer
+    ]
+
+
+@dataclass(slots=True)
 class _Pending:
     """One (transaction, step) with a call that has not returned."""
 
-    __slots__ = (
-        "command",
-        "made",
-        "newest_ms",
-        "reported",
-        "result",
-        "running",
-        "since_ms",
-        "waiting",
-    )
-
-    def __init__(self, command: Command, result: bytes | None) -> None:
-        self.command = command
-        # Of the prepare, for the call of a commit or rollback
-        self.result = result
-        # How many calls were made, and how many are running
-        self.made = self.running = 0
-        # When the latest call started
-        self.newest_ms = 0
-        self.waiting: list[Work] = []
-        # When each of them arrived
-        self.since_ms: list[int] = []
-        # How many of them have been reported as being worked on
-        self.reported = 0
+    command: Command
+    # Of the prepare, for the call of a commit or rollback
+    result: bytes | None
+    # How many calls were made, how many are running, and when the latest one started
+    made: int = 0
+    running: int = 0
+    newest_ms: int = 0
+    # The waiting messages, when each arrived, and how many have been reported as being worked on
+    waiting: list[Work] = field(default_factory=list)
+    since_ms: list[int] = field(default_factory=list)
+    reported: int = 0
 
 
 class OutsideCalls:
@@ -315,46 +312,30 @@ class OutsideCalls:
     """
 
     def __init__(self) -> None:
-        self._pending: dict[Key, _Pending] = {}
-
-    def __len__(self) -> int:
-        return len(self._pending)
-
-    def __contains__(self, key: Key) -> bool:
-        return key in self._pending
-
-    def command(self, key: Key) -> Command | None:
-        pending = self._pending.get(key)
-        return pending.command if pending else None
-
-    def result(self, key: Key) -> bytes | None:
-        """What the prepare returned, for a commit or rollback that is running."""
-        pending = self._pending.get(key)
-        return pending.result if pending else None
+        self.pending: dict[Key, _Pending] = {}
 
     def is_superseded(self, work: Work) -> bool:
         """Whether this commit or rollback ends the call that is running for its step."""
         command = work.call or work.command
-        running = self.command((command.transaction, command.step))
-        return running is not None and _is_later(command, running)
+        pending = self.pending.get((command.transaction, command.step))
+        return pending is not None and _is_later(command, pending.command)
 
     def waiting(self, key: Key) -> list[Work]:
-        pending = self._pending.get(key)
-        return pending.waiting if pending else []
+        return self.pending[key].waiting if key in self.pending else []
 
     def join(self, work: Work, now_ms: int) -> Command | None:
         """Queue a message for its answer; return the message to make a call for, if one is due."""
         command = work.call or work.command
         key = (command.transaction, command.step)
-        pending = self._pending.get(key)
+        pending = self.pending.get(key)
         if pending is None:
-            pending = self._pending[key] = _Pending(command, work.result)
+            pending = self.pending[key] = _Pending(command, work.result)
         elif _is_later(command, pending.command):
             # The messages that waited for the prepare find the row after the rollback
             before, pending = pending, _Pending(command, work.result)
             pending.waiting, pending.since_ms = before.waiting, before.since_ms
             pending.reported = before.reported
-            self._pending[key] = pending
+            self.pending[key] = pending
         pending.waiting.append(work)
         pending.since_ms.append(now_ms)
         if _is_later(pending.command, command):
@@ -375,7 +356,7 @@ class OutsideCalls:
 
         Rollbacks come first, then the latest attempt, since the row keeps its number.
         """
-        pending = self._pending.pop(key, None)
+        pending = self.pending.pop(key, None)
         if pending is None:
             return []
         asked = pending.command.request
@@ -395,7 +376,7 @@ class OutsideCalls:
 
     def failed(self, key: Key) -> list[Work]:
         """Record a failed call; return the waiting messages unless another call is running."""
-        pending = self._pending.get(key)
+        pending = self.pending.get(key)
         if pending is None:
             return []
         pending.running -= 1
@@ -404,18 +385,16 @@ class OutsideCalls:
     def dropped(self, key: Key) -> list[Work]:
         """Give up a step's calls; returns the messages that waited for them."""
         waiting = self.waiting(key)
-        self._pending.pop(key, None)
+        self.pending.pop(key, None)
         return waiting
 
     def reports(self, now_ms: int) -> list[Report]:
         """Return one progress report for each message that has waited `REPORT_AFTER_MS`."""
         reports = []
-        for pending in self._pending.values():
+        for pending in self.pending.values():
             due = sum(now_ms - since_ms >= REPORT_AFTER_MS for since_ms in pending.since_ms)
             new, pending.reported = pending.waiting[pending.reported : due], due
-            reports += [
-                Report(work.peer, working(work.command, pending.made)) for work in new if work.peer
-            ]
+            reports += working(new, pending.made)
         return reports
 
 
@@ -431,30 +410,8 @@ def _is_later(command: Command, other: Command) -> bool:
 
 def call_failed(command: Command, code: str, message: str, retry_after_ms: int = 0) -> Reply:
     """Reply that a call has failed; this does not mean that the service has failed."""
-    return Reply(
-        command.transaction,
-        command.step,
-        command.kind,
-        command.attempt,
-        Status.ERROR,
-        code,
-        message,
-        calls=1,
-        retry_after_ms=retry_after_ms,
-        execution=command.execution,
-    )
-
-
-def working(command: Command, calls: int = 0) -> Reply:
-    """Reply that a message is being worked on, with the number of calls made for it."""
-    return Reply(
-        command.transaction,
-        command.step,
-        command.kind,
-        command.attempt,
-        Status.WORKING,
-        calls=calls,
-        execution=command.execution,
+    return ledger.answer(
+        command, Status.ERROR, code, message, calls=1, retry_after_ms=retry_after_ms
     )
 
 

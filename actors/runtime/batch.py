@@ -15,16 +15,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
-from raytx.actors.runtime.ledger import (
-    Action,
-    Fence,
-    Key,
-    Row,
-    RowState,
-    decide,
-    finish_first,
-    reply_for,
-)
+from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decide, reply_for
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
@@ -56,28 +47,23 @@ if TYPE_CHECKING:
 PREPARED_STEPS_MAX = 4_096
 # The answer of a message for which `ask_x` has not been called, or has not returned
 UNASKED: Final = object()
+# Looking up a member of an enum costs as much as a call
+_PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
 
 
 class Work(msgspec.Struct, frozen=True, gc=False):
-    """One message to handle.
-
-    Attributes:
-        command: the message.
-        peer: who gets the reply; "" for nobody.
-        answer: what `ask_x` returned.
-        call: the message for which `ask_x` or an `async def` handler must be called first, with
-            its request: for the rollback of a row that `ask_x` left ASKED, its prepare. None for
-            the command itself.
-        result: for the call of a commit or rollback, what its prepare returned; None if that is
-            unknown.
-        is_only: whether this call is the only one that was ever made for the step.
-    """
+    """One message to handle."""
 
     command: Command
+    # Who gets the reply; "" for nobody
     peer: str
+    # What the external call returned
     answer: Any = UNASKED
+    # The message to make the external call for, with the row's request; None for `command`
     call: Command | None = None
+    # For the call of a commit or rollback: the result of its prepare, None if that is unknown
     result: bytes | None = None
+    # Whether this call is the only one that was ever made for the step
     is_only: bool = False
 
 
@@ -109,6 +95,23 @@ def run_batch(
             raise
     runner.reload_epochs()
     return runner.run(works, retention, now_ms, admitting=False)
+
+
+def finish_first(works: Iterable[Work]) -> list[Work]:
+    """Put commits and rollbacks first; messages of one (transaction, step) keep their order."""
+    first: list[Work] = []
+    later: list[Work] = []
+    waiting: set[Key] = set()
+    for work in works:
+        command = work.command
+        kind = command.kind
+        key = (command.transaction, command.step)
+        if kind is _PREPARE or kind is _PERFORM or key in waiting:
+            waiting.add(key)
+            later.append(work)
+        else:
+            first.append(work)
+    return first + later
 
 
 class BatchRunner:
@@ -258,9 +261,10 @@ class BatchRunner:
                 valid.append((partition, work))
             else:
                 message = "this is not the id of a transaction"
-                outcomes.append(
-                    Outcome(work, _reply(work, Status.VIOLATION, ErrorCode.INVALID_INPUT, message))
+                reply = ledger.answer(
+                    work.command, Status.VIOLATION, ErrorCode.INVALID_INPUT, message
                 )
+                outcomes.append(Outcome(work, reply))
         admitted = []
         for partition, work in valid:
             if self.fence.admits(partition, work.command.epoch):
@@ -283,7 +287,7 @@ class BatchRunner:
                 run = _unless_quarantined(self.quarantine, run)
             return batch.new_context().run(run, self, work, row, batch)
         except _NoOperationError as error:
-            return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
+            return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
         except RefusedRequest as error:
             # Its result cannot be stored, and a retry would have the same
             return self._refuse(command, batch, *error.args)
@@ -293,7 +297,9 @@ class BatchRunner:
                 raise
             if isinstance(error, RaytxError):
                 # Raised by a handler on purpose, so a traceback would say nothing more
-                return _reply(work, Status.ERROR, error.code, clipped(redact(error.message)))
+                return ledger.answer(
+                    work.command, Status.ERROR, error.code, clipped(redact(error.message))
+                )
             return self._failed(work, error)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
@@ -427,7 +433,9 @@ class BatchRunner:
         result = operation.start(call, state, request, work.answer)
         if isinstance(result, NotYet):
             message = f"what was begun outside has not ended yet: {result.reason}"
-            return _reply(work, Status.NOT_YET, ErrorCode.SERVICE_UNAVAILABLE, message)
+            return ledger.answer(
+                work.command, Status.NOT_YET, ErrorCode.SERVICE_UNAVAILABLE, message
+            )
         if isinstance(result, Refused):
             return batch.acknowledge(
                 command, ledger.refused(call, result.code, result.message, batch.now_ms)
@@ -480,12 +488,8 @@ class BatchRunner:
     def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: Batch) -> Reply:
         """Refuse new work without a row, which would need room too; nothing is held for it."""
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
-        return _reply(
-            work,
-            status,
-            ErrorCode.DISK_FULL,
-            f"the disk of service {self._service!r} is full: make room",
-        )
+        message = f"the disk of service {self._service!r} is full: make room"
+        return ledger.answer(work.command, status, ErrorCode.DISK_FULL, message)
 
     def _read(self, command: Command, *, accepted: bool) -> tuple[Operation, BaseModel]:
         operation = self._operations.get(command.operation)
@@ -519,7 +523,7 @@ class BatchRunner:
             message=message,
             traceback=traceback_end(error),
         )
-        return _reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
+        return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
 
     # What runs for each action; the ledger alone answers the others
     _runs: ClassVar[Runs] = {
@@ -634,7 +638,7 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
     def guarded(runner: BatchRunner, work: Work, row: Row | None, batch: Batch) -> Reply | None:
         mark = mark_of(work.command)
         if why := quarantine.refusal(mark, retried=work.command.retried):
-            return _reply(work, Status.NO, ErrorCode.QUARANTINED, why)
+            return ledger.answer(work.command, Status.NO, ErrorCode.QUARANTINED, why)
         return quarantine.run(Lane.BATCHES, mark, run, runner, work, row, batch)
 
     return guarded
@@ -694,10 +698,7 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
     return encoded, decoded
 
 
-def _not_yet(command: Command, answer: NotYet) -> Reply:
-    reply = ledger.answer(command, Status.NOT_YET, "", answer.reason)
-    return replace(reply, retry_after_ms=answer.retry_after_ms) if answer.retry_after_ms else reply
-
-
-def _reply(work: Work, status: Status, code: str, message: str) -> Reply:
-    return ledger.answer(work.command, status, code, message)
+def _not_yet(command: Command, reply: NotYet) -> Reply:
+    return ledger.answer(
+        command, Status.NOT_YET, "", reply.reason, retry_after_ms=reply.retry_after_ms
+    )

@@ -7,9 +7,10 @@ docs/explanation/protocol.md has the same table, generated from this one. All fu
 from __future__ import annotations
 
 from enum import Enum, IntEnum
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
@@ -18,7 +19,7 @@ from raytx.orchestrator.values.codec import plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection
 
 # Transaction and step
 Key = tuple[str, str]
@@ -95,7 +96,7 @@ TABLE: Final[dict[tuple[RowState | None, Kind], Action]] = {
 }
 
 # These are used for every message, and to look up a member of an enum costs as much as a call
-_PREPARE, _COMMIT, _ROLLBACK, _PERFORM = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+_COMMIT, _ROLLBACK = Kind.COMMIT, Kind.ROLLBACK
 _PREPARED, _REFUSED, _ASKED = RowState.PREPARED, RowState.REFUSED, RowState.ASKED
 _COMMITTED, _ROLLED_BACK = RowState.COMMITTED, RowState.ROLLED_BACK
 _STORED_VOTE, _ASK_AGAIN = Action.STORED_VOTE, Action.ASK_AGAIN
@@ -107,6 +108,15 @@ EXPIRED_TABLE: Final[dict[Kind, Action]] = {
     Kind.COMMIT: Action.ACK,
     Kind.ROLLBACK: Action.ACK,
     Kind.PERFORM: Action.ACK,
+}
+
+_REFUSALS: Final = {
+    Action.LATE_PREPARE: (
+        ErrorCode.LATE_PREPARE,
+        "the step was rolled back before this prepare came",
+    ),
+    Action.EXPIRED: (ErrorCode.EXPIRED, "the transaction is older than the retention period"),
+    Action.OTHER_REQUEST: (ErrorCode.FINGERPRINT, "the step was prepared with another request"),
 }
 
 
@@ -165,24 +175,8 @@ def reply_for(action: Action, row: Row | None, command: Command) -> Reply:
     if action is Action.STORED_VOTE:
         assert row is not None
         return vote(command, row)
-    if action is Action.LATE_PREPARE:
-        return answer(
-            command,
-            Status.NO,
-            ErrorCode.LATE_PREPARE,
-            "the step was rolled back before this prepare came",
-        )
-    if action is Action.EXPIRED:
-        return answer(
-            command,
-            Status.NO,
-            ErrorCode.EXPIRED,
-            "the transaction is older than the retention period",
-        )
-    if action is Action.OTHER_REQUEST:
-        return answer(
-            command, Status.NO, ErrorCode.FINGERPRINT, "the step was prepared with another request"
-        )
+    if action in _REFUSALS:
+        return answer(command, Status.NO, *_REFUSALS[action])
     assert action is Action.VIOLATION, action
     found = "no row" if row is None else f"a row {row.state.name}"
     message = f"{command.kind.name} met {found}; nothing was changed"
@@ -229,17 +223,12 @@ def ack(command: Command, row: Row | None) -> Reply:
     )
 
 
-def answer(command: Command, status: Status, code: str = "", message: str = "") -> Reply:
-    return Reply(
-        command.transaction,
-        command.step,
-        command.kind,
-        command.attempt,
-        status,
-        str(code),
-        message,
-        execution=command.execution,
-    )
+def answer(
+    command: Command, status: Status, code: str = "", message: str = "", **more: Any
+) -> Reply:
+    """Make a reply without a result; `more` has further fields of `Reply`."""
+    step = command.transaction, command.step, command.kind, command.attempt
+    return Reply(*step, status, str(code), message, execution=command.execution, **more)
 
 
 def fenced(command: Command) -> Reply:
@@ -272,44 +261,18 @@ def performed(command: Command, result: bytes, now_ms: int) -> Row:
 
 def refused(command: Command, code: str, message: str, now_ms: int) -> Row:
     """Make the row of a refused step, from which a repeated prepare gets the same answer."""
-    return _first(command, RowState.REFUSED, b"", now_ms, code=code, message=message)
+    return _first(command, RowState.REFUSED, b"", now_ms, (code, message))
 
 
 def tombstone(command: Command, now_ms: int) -> Row:
     """Make the row of a rollback without a prepare; a prepare that comes later is refused."""
-    return Row(
-        command.transaction,
-        command.step,
-        command.operation,
-        RowState.ROLLED_BACK,
-        b"",
-        b"",
-        b"",
-        "",
-        "",
-        command.attempt,
-        now_ms,
-        now_ms,
-    )
+    return replace(_first(command, _ROLLED_BACK, b"", now_ms), fingerprint=b"", request=b"")
 
 
 def finished(row: Row, command: Command, now_ms: int) -> Row:
     state = _COMMITTED if command.kind is _COMMIT else _ROLLED_BACK
     attempts = row.attempts if row.attempts > command.attempt else command.attempt  # noqa: FURB136 - max() takes longer than all the rest
-    return Row(
-        row.transaction,
-        row.step,
-        row.operation,
-        state,
-        row.fingerprint,
-        row.request,
-        row.result,
-        row.code,
-        row.message,
-        attempts,
-        row.prepared_ms,
-        now_ms,
-    )
+    return replace(row, state=state, attempts=attempts, finished_ms=now_ms)
 
 
 def _first(
@@ -317,10 +280,9 @@ def _first(
     state: RowState,
     result: bytes,
     now_ms: int,
-    *,
-    code: str = "",
-    message: str = "",
+    refusal: tuple[str, str] = ("", ""),
 ) -> Row:
+    code, message = refusal
     return Row(
         command.transaction,
         command.step,
@@ -359,29 +321,3 @@ class Fence:
         """Return the epochs raised since the last call."""
         raised, self._raised = self._raised, {}
         return raised
-
-
-class Carrier(Protocol):
-    @property
-    def command(self) -> Command:
-        """The command."""
-
-
-Item = TypeVar("Item", bound=Carrier)
-
-
-def finish_first(items: Iterable[Item]) -> list[Item]:
-    """Put commits and rollbacks first; messages of one (transaction, step) keep their order."""
-    first: list[Item] = []
-    later: list[Item] = []
-    waiting: set[Key] = set()
-    for item in items:
-        command = item.command
-        kind = command.kind
-        key = (command.transaction, command.step)
-        if kind is _PREPARE or kind is _PERFORM or key in waiting:
-            waiting.add(key)
-            later.append(item)
-        else:
-            first.append(item)
-    return first + later

@@ -91,7 +91,10 @@ class LocalService:
         self._pending: list[Work] = []
         self._failed: list[Outcome] = []
         self._calls = OutsideCalls()
-        self.asked: list[Key] = []
+
+    @property
+    def asked(self) -> list[Key]:
+        return list(self._calls.pending)
 
     @property
     def busy(self) -> bool:
@@ -121,58 +124,40 @@ class LocalService:
 
     def answer(self, key: Key) -> None:
         """Make the call of a step; do nothing if a rollback or another answer came first."""
-        command = self._calls.command(key)
-        if command is None:
+        pending = self._calls.pending.get(key)
+        if pending is None:
             return
-        operation, result = self._operations[command.operation], self._calls.result(key)
+        call = call_outside(
+            self._operations[pending.command.operation], pending.command, pending.result
+        )
         try:
-            found = fresh_context().run(_loop().finish, call_outside(operation, command, result))
+            found = fresh_context().run(_loop().finish, call)
         except BaseException as error:
             # Raised by the app's code: the attempt counts as a failure that may pass
             if not is_app_error(error):
                 raise
-            self._fail(key, describe_failure(error))
+            for work in self._calls.failed(key):
+                reply = call_failed(work.command, ErrorCode.SERVICE_ERROR, describe_failure(error))
+                self._failed.append(Outcome(work, reply))
         else:
             self._pending.extend(self._calls.answered(key, found))
-            self.asked.remove(key)
-
-    def _fail(self, key: Key, message: str) -> None:
-        if waiting := self._calls.failed(key):
-            self.asked.remove(key)
-            self._failed.extend(
-                [
-                    Outcome(w, call_failed(w.command, ErrorCode.SERVICE_ERROR, message))
-                    for w in waiting
-                ]
-            )
 
     def _mail(self, outcomes: list[Outcome], now_ms: int) -> list[Mail]:
         by_peer: dict[str, list[Reply]] = {}
         for outcome in outcomes:
             work, reply = outcome.work, outcome.reply
             if reply is None:
-                self._ask(work, now_ms)
+                self._calls.join(work, now_ms)
                 continue
-            self._follow(reply)
+            if reply.status is Status.ACK and reply.kind is Kind.ROLLBACK:
+                # Messages that wait for a call will find the tombstone
+                self._pending.extend(self._calls.dropped((reply.transaction, reply.step)))
             if work.peer:
                 by_peer.setdefault(work.peer, []).append(reply)
         return [
             Mail(peer, encode(ReplyBatch(SCHEMA_VERSION, replies)))
             for peer, replies in by_peer.items()
         ]
-
-    def _ask(self, work: Work, now_ms: int) -> None:
-        key = (work.command.transaction, work.command.step)
-        if key not in self._calls:
-            self.asked.append(key)
-        self._calls.join(work, now_ms)
-
-    def _follow(self, reply: Reply) -> None:
-        key = (reply.transaction, reply.step)
-        if reply.status is Status.ACK and reply.kind is Kind.ROLLBACK and key in self._calls:
-            self.asked.remove(key)
-            # They will find the tombstone
-            self._pending.extend(self._calls.dropped(key))
 
 
 def operations_of(service: Any) -> Mapping[str, Operation]:
@@ -279,17 +264,11 @@ class _WatchedOperation(Operation):
         return await self.inner.call_external(command, request, result)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
-        call = HandlerCall(
-            "transact" if self.locks else "prepare" if self.prepares else "perform",
-            self.name,
-            command.transaction,
-            command.step,
-            request,
-            None,
-        )
+        part = "transact" if self.locks else command.kind.name.lower()
+        call = HandlerCall(part, self.name, command.transaction, command.step, request, None)
         return self.watch(call, lambda: self.inner.start(command, state, request, answer))
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
-        part = "commit" if command.kind is Kind.COMMIT else "rollback"
+        part = command.kind.name.lower()
         call = HandlerCall(part, self.name, command.transaction, command.step, request, result)
         self.watch(call, lambda: self.inner.finish(command, state, request, result))

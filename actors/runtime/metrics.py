@@ -70,11 +70,6 @@ class ServiceMeter:
         for kind, counts in zip(_KINDS, self.answers, strict=True):
             for status, count in zip(_STATUSES, counts, strict=True):
                 if count:
-                    figures.value(
-                        "answers",
-                        count,
-                        service=service,
-                        message=kind.name.lower(),
-                        status=status.name.lower(),
-                    )
+                    labels = {"message": kind.name.lower(), "status": status.name.lower()}
+                    figures.value("answers", count, service=service, **labels)
         return figures.plain()

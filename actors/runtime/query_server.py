@@ -8,23 +8,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
-
-import msgspec
 
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
-from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
-    QueryBatch,
-    QueryReply,
-    QueryReplyBatch,
-    QueryRequest,
-    decode_batch,
-)
-from raytx.orchestrator.core.records import encode
+from raytx.orchestrator.core.messages import QueryReply, QueryRequest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
 from raytx.orchestrator.user_code import location_of
@@ -42,27 +33,20 @@ QUERY_S_MAX = 1.0
 # After this time, a batch that waits goes before the next query
 TURN_S = 0.005
 
-_QUERIES = msgspec.msgpack.Decoder(QueryBatch)
-
 T = TypeVar("T")
 _ROUNDS = 100
 _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
+@dataclass(slots=True)
 class _Call:
     """The queries of one call, and the replies that are ready; a snapshot has `make_view`."""
 
-    __slots__ = ("bytes", "done", "make_view", "queries", "replies")
-
-    def __init__(
-        self,
-        queries: Sequence[QueryRequest],
-        make_view: Callable[[], View] | None,
-        done: asyncio.Future[None],
-    ) -> None:
-        self.queries, self.make_view, self.done = queries, make_view, done
-        self.replies: list[QueryReply] = []
-        self.bytes = 0
+    queries: Sequence[QueryRequest]
+    make_view: Callable[[], View] | None
+    done: asyncio.Future[None]
+    replies: list[QueryReply] = field(default_factory=list)
+    bytes: int = 0
 
 
 class QueryServer:
@@ -89,12 +73,8 @@ class QueryServer:
     ) -> list[QueryReply]:
         """Answer from the committed state, or from a view, which is made in the writer."""
         if self._waiting + len(queries) > WAITING_MAX:
-            return refuse_all(
-                queries,
-                ErrorCode.OVERLOADED,
-                f"{self._waiting} queries wait for service {self._service!r}",
-                RETRY_AFTER_MS,
-            )
+            message = f"{self._waiting} queries wait for service {self._service!r}"
+            return refuse_all(queries, ErrorCode.OVERLOADED, message, RETRY_AFTER_MS)
         call = _Call(queries, make_view, asyncio.get_running_loop().create_future())
         self._waiting += len(queries)
         self._calls.append(call)
@@ -220,15 +200,6 @@ def refuse_all(
     queries: Sequence[QueryRequest], code: str, message: str, retry_after_ms: int = 0
 ) -> list[QueryReply]:
     return [QueryReply(query.number, b"", code, message, retry_after_ms) for query in queries]
-
-
-def decode_queries(payload: bytes) -> QueryBatch:
-    """Decode the queries of a call; raises as `decode_batch`."""
-    return decode_batch(_QUERIES, payload)
-
-
-def encode_answers(replies: list[QueryReply]) -> bytes:
-    return encode(QueryReplyBatch(SCHEMA_VERSION, replies))
 
 
 class TookTooLongError(BaseException):

@@ -397,12 +397,5 @@ def _shown(key: LockKey) -> LockKey:
 
 
 def _waiting(command: Command, blocker: LockWait) -> Reply:
-    return Reply(
-        command.transaction,
-        command.step,
-        command.kind,
-        command.attempt,
-        Status.WORKING,
-        execution=command.execution,
-        lock=LockWait(_shown(blocker.key), blocker.holder),
-    )
+    lock = LockWait(_shown(blocker.key), blocker.holder)
+    return ledger.answer(command, Status.WORKING, lock=lock)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from raytx.actors.runtime.actor import OwnerPort, ServiceActor, ServiceProcess, load_service
+from raytx.actors.runtime.actor import ServiceActor, ServiceProcess, load_service
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.query import bind_queries
@@ -60,7 +60,7 @@ class SqlLimits(Protocol):
 class SqlServiceActor(ServiceActor):
     """Runs one `SqlService`; see `ServiceActor`."""
 
-    def __init__(self, spec: ParticipantSpec, owner: OwnerPort | None = None) -> None:
+    def __init__(self, spec: ParticipantSpec, owner: Any | None = None) -> None:
         super().__init__(spec, owner, SqlServiceProcess())
 
 

@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import ItemsView, Iterator, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -21,33 +21,22 @@ from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, 
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    pass
 
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
 _MODE_NAMES = {SHARED: "shared", INSERT: "insert", EXCLUSIVE: "exclusive"}
 
 
-class Audit(Protocol):
-    """The type of `Service.audit`."""
-
-    def __call__(self, state: State, rows: Iterable[LedgerRow], /, *, purged: bool) -> ServiceAudit:
-        """Return totals and violations of one snapshot."""
-
-
-def _no_checks(
-    _state: Mapping[str, Any],
-    _rows: Iterable[LedgerRow],
-    *,
-    purged: bool,  # noqa: ARG001
-) -> ServiceAudit:
-    return ServiceAudit({}, [])
-
-
 class StoreReader:
-    """A `LedgerReader` over one snapshot of a service's store, which it closes."""
+    """A `LedgerReader` over one snapshot of a service's store, which it closes.
 
-    def __init__(self, snapshot: Snapshot, audit: Audit = _no_checks) -> None:
+    `audit` is the service's `Service.audit`; without it, only checksums are verified.
+    """
+
+    def __init__(
+        self, snapshot: Snapshot, audit: Callable[..., ServiceAudit] | None = None
+    ) -> None:
         self._sql, self._audit = snapshot, audit
         self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
 
@@ -80,10 +69,8 @@ class StoreReader:
 
     def held(self) -> Iterator[LedgerRow]:
         """The rows that are PREPARED, in id order; fast also with a long history."""
-        for columns in self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn, step"):
-            row = ledger_row(columns)
-            if row is not None:
-                yield row
+        rows = self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn, step")
+        return filter(None, map(ledger_row, rows))
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
         """All lock rows, or one transaction's, in id order; `audit` names the damaged ones."""
@@ -117,6 +104,8 @@ class StoreReader:
         self._sql.close()
 
     def _checked(self, rows: Iterator[LedgerRow]) -> ServiceAudit:
+        if self._audit is None:
+            return ServiceAudit({}, [])
         try:
             return self._audit(self.state(), rows, purged=self.purged())
         except Exception as error:  # noqa: BLE001 - raised by the app's code, perhaps because of damaged data

@@ -15,8 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raytx.actors.runtime.batch import BatchRunner, Work
-from raytx.actors.runtime.ledger import finish_first
+from raytx.actors.runtime.batch import BatchRunner, Work, finish_first
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, State
 from raytx.actors.shop import open_books, place_order

@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import threading
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from raytx.actors.runtime import actor as host_module
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.batch import run_batch
+from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
@@ -128,6 +130,12 @@ class Owner:
         return [CommandBatch(1, "", "", commands)]
 
 
+def stored_rows(rig, transaction: str) -> list[LedgerRow]:
+    spec = rig.host._spec
+    with closing(StoreReader(place_at(spec.data_dir).read_service(spec.name))) as reader:
+        return list(reader.rows(transaction))
+
+
 class OneLoop(ServiceProcess):
     """The calls to the outside run on the test's loop, which opens their gate."""
 
@@ -211,7 +219,7 @@ async def test_a_transaction_and_the_status(rig_of):
         "serving",
     )
     assert (status["restarts"], status["epoch"], status["detail"]) == (0, 1, "")
-    rows = msgspec.msgpack.decode(await rig.host.describe(txn(1)), type=list[LedgerRow])
+    rows = stored_rows(rig, txn(1))
     assert [(row.step, row.state) for row in rows] == [("pay", "COMMITTED")]
 
 
@@ -340,10 +348,7 @@ async def test_in_doubt_asks_until_told(rig_of):
     await rig.owner.answered.wait()
     await until(lambda: len(rig.host._in_doubt) == 0)
     assert txn(3) not in rig.owner.asked
-    rows = [
-        msgspec.msgpack.decode(await rig.host.describe(txn(n)), type=list[LedgerRow])[0].state
-        for n in (1, 2)
-    ]
+    rows = [stored_rows(rig, txn(n))[0].state for n in (1, 2)]
     assert rows == ["COMMITTED", "ROLLED_BACK"]
 
 
@@ -382,7 +387,7 @@ async def test_a_rollback_waits_for_it_and_undoes_what_it_came_to(rig_of, occurr
     purse.gate.set()
     assert [reply.status for reply in await undoing] == [Status.ACK]
     assert [reply.code for reply in await waiting] == ["E_LATE_PREPARE"]
-    (row,) = msgspec.msgpack.decode(await rig.host.describe(txn(1)), type=list[LedgerRow])
+    (row,) = stored_rows(rig, txn(1))
     assert (row.state, row.result, purse.asked) == ("ROLLED_BACK", {"left": 10}, 1)
     occurred("50c")
 
@@ -393,8 +398,8 @@ async def test_a_failed_asynchronous_part_is_transient(rig_of, amount):
     purse.gate.set()
     reply = await asyncio.wait_for(rig.one(message(P, amount=amount, operation="slow")), 5)
     assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
-    assert len(rig.host._async_calls._calls) == 0
-    (row,) = msgspec.msgpack.decode(await rig.host.describe(txn(1)), type=list[LedgerRow])
+    assert len(rig.host._async_calls) == 0
+    (row,) = stored_rows(rig, txn(1))
     # What became of the call nobody knows
     assert row.state == "ASKED"
 

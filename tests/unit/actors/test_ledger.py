@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
+from raytx.actors.runtime.batch import finish_first
 from raytx.actors.runtime.ledger import (
     EXPIRED_TABLE,
     TABLE,
@@ -12,7 +13,6 @@ from raytx.actors.runtime.ledger import (
     Row,
     RowState,
     decide,
-    finish_first,
     finished,
     prepared,
     refused,

@@ -52,7 +52,7 @@ def test_a_repeat_joins_and_starts_a_second_call_only_beside_one_that_hangs(
     works = calls.answered(KEY, "yes")
     assert [work.answer for work in works] == ["yes"] * 4
     assert calls.answered(KEY, "no") == []
-    assert len(calls) == 0
+    assert calls.pending == {}
 
 
 def test_a_failure_counts_when_no_other_call_is_under_way() -> None:
