@@ -20,6 +20,7 @@ from raytx.actors.runtime.operation import (
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
+from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, encoded_reader
 from raytx.orchestrator.values.redaction import redact
@@ -76,7 +77,7 @@ class Query:
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; E_SERVICE_ERROR, with file and line, if
-                the query raised; the code of a `Refused`.
+                the query raised; E_NOT_READY if the database failed; the code of a `Refused`.
         """
         context = fresh_context()
         request = context.run(self.read_request, payload)
@@ -87,12 +88,18 @@ class Query:
         except BaseException as error:
             if not is_app_error(error):
                 raise
-            raise DefiniteError(
-                ErrorCode.SERVICE_ERROR, f"query_{self.name}: {describe_failure(error)}"
-            ) from None
+            raise failed_read(f"query_{self.name}", error) from None
         if isinstance(answer, Refused):
             raise DefiniteError(answer.code, answer.message)
         return encoded
+
+
+def failed_read(what: str, error: BaseException) -> DefiniteError:
+    """Report an exception from app code that only reads; clients retry if the store raised it."""
+    if isinstance(error, StoreError | SupersededError):
+        problem = f"the service cannot read its database: {clipped(redact(str(error)))}"
+        return DefiniteError(ErrorCode.NOT_READY, problem)
+    return DefiniteError(ErrorCode.SERVICE_ERROR, f"{what}: {describe_failure(error)}")
 
 
 class Queries(dict[str, Query]):

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
+from raytx.actors.runtime.query import failed_read
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.orchestrator.core.messages import Command, CommandBatch, Committing, Kind, Position
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.user_code import context_maker, describe_failure, is_app_error
+from raytx.orchestrator.user_code import context_maker, is_app_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -238,9 +239,9 @@ class View:
         except BaseException as error:
             if not is_app_error(error):
                 raise
-            raise DefiniteError(
-                ErrorCode.SERVICE_ERROR,
+            what = (
                 f"{command.kind.name.lower()}_{row.operation} failed on the open step {row.step!r} "
-                f"of {row.transaction}, which a snapshot has to finish: {describe_failure(error)}",
-            ) from None
+                f"of {row.transaction}, which a snapshot has to finish"
+            )
+            raise failed_read(what, error) from None
         state.merge()

@@ -30,6 +30,7 @@ from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
@@ -337,6 +338,19 @@ async def test_a_view_that_takes_too_long_is_not_blamed_on_the_query(start, monk
     reply = await rig.reply(Position(0, "", []))
     assert reply.code == ErrorCode.OVERLOADED
     assert "took too long to commit or roll back its 1 open steps" in reply.message
+
+
+@pytest.mark.parametrize("error", [StoreError, SupersededError])
+@pytest.mark.parametrize("position", [None, Position(0, "", [])])
+async def test_a_read_that_the_store_fails_is_not_blamed_on_the_app(start, error, position) -> None:
+    def fail(_key):
+        raise error("the connection is lost")
+
+    rig = await start(Stack())
+    await rig.send(hold(1, "a"))
+    rig.actor._store.value_for_query = fail
+    reply = await rig.reply(position, "get held")
+    assert (reply.code, "the connection is lost" in reply.message) == (ErrorCode.NOT_READY, True)
 
 
 async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, events) -> None:
