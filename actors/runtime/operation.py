@@ -46,11 +46,21 @@ _ORDER = ("prepare", "perform", "ask", "commit", "rollback")
 _FINISHERS = ("commit", "rollback")
 
 HANDLER = re.compile(r"(prepare|commit|rollback|perform|ask)_([a-z][a-z0-9_]{0,63})")
-TRANSACT = re.compile(r"transact_([a-z][a-z0-9_]{0,63})")
-QUERY = re.compile(r"query_([a-z][a-z0-9_]{0,63})")
 _MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_GENERATORS = (types.GeneratorType, types.AsyncGeneratorType)
 _STATE_AND_REQUEST = 2
+_NAME_RULE = "name has lower-case letters, digits and _ only"
+_BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
+_HAS_YIELD = "has a yield, and nobody iterates over it: return instead"
+# Methods of the state and a request: what to say of a bad name, and why they cannot be `async def`
+_STATE_METHODS = {
+    "query": (f"is no query, whose {_NAME_RULE}", "a query only reads the state"),
+    "transact": (
+        _BAD_NAME,
+        "a serializable service makes no external calls (move them to a Service)",
+    ),
+}
 # Names at least this similar are taken for misspelt ones; see `difflib.SequenceMatcher.ratio`
 _SIMILARITY_MIN = 0.8
 
@@ -142,35 +152,24 @@ class Call:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """The handlers of one operation, bound to their service.
-
-    Attributes:
-        name: of the operation, without `prepare_` or `perform_`.
-        prepares: True if it votes before the decision (prepare or transact), False for a perform.
-        request: model of the request.
-        result: model of what prepare or perform returns.
-        run: prepare, perform or transact; takes (state, request), and the answer of `ask`, if any.
-        commit: takes (state, request, result).
-        rollback: takes (state, request, result).
-        ask: the asynchronous call that runs before `run` and has no state.
-        is_async: whether the handlers are `async def`, and take a `Call` instead of the state.
-        call_ms_max: how long one asynchronous call may take.
-        locks: whether it is a `transact_x`, which has no commit and no rollback.
-        request_is_frozen: whether no handler can change a request, so that commit may get the
-            object of prepare.
-    """
+    """The handlers of one operation, bound to their service; `name` has no prefix."""
 
     name: str
+    # Whether it votes before the decision (prepare or transact); False for a perform
     prepares: bool
     request: type[BaseModel]
     result: type[BaseModel]
+    # Prepare, perform or transact; it also takes the answer of `ask`, if there is one
     run: Callable[..., Any]
     commit: Callable[..., Any] | None = None
     rollback: Callable[..., Any] | None = None
     ask: Callable[[Any], Awaitable[Any]] | None = None
+    # Whether the handlers are `async def`, and take a `Call` instead of the state
     is_async: bool = False
     call_ms_max: int = CALL_MS_MAX
+    # Whether it is a `transact_x`, which has no commit and no rollback
     locks: bool = False
+    # If so, a commit may get the request object of its prepare
     request_is_frozen: bool = field(init=False)
     _read_stored: Callable[[Any], BaseModel] = field(init=False, repr=False)
     _read_request: Callable[[Any], BaseModel] = field(init=False, repr=False)
@@ -220,7 +219,7 @@ class Operation:
             )
         return returned
 
-    def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:  # noqa: ARG002 - as above
+    def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:  # noqa: ARG002 - for wrappers
         """Prepare or perform; returns the result, `Refused` or `NotYet`."""
         if self.is_async:
             return answer
@@ -228,7 +227,7 @@ class Operation:
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
         returned = self._finisher(command)(state, request, result)
-        if returned is not None and (problem := check_ran(returned)):
+        if returned is not None and (problem := _check_ran(returned)):
             raise TypeError(f"{command.kind.name.lower()}_{self.name} {problem}")
 
     def _finisher(self, command: Command) -> Callable[..., Any]:
@@ -268,27 +267,27 @@ class Operation:
         return self._result_codec.encode(result) if self.prepares else (encode_plain(result), None)
 
 
-def operation_names(cls: type) -> dict[str, bool]:
-    """Find and check the operations of a class; True means that one prepares, False performs."""
-    if _is_serializable(cls):
-        return dict.fromkeys(_locking_operation_names(cls), True)
-    found = find_handlers(cls)
+def operation_names(cls: type) -> dict[str, str]:
+    """Find and check the operations of a class; each maps to "prepare", "perform" or "transact"."""
+    found = _find_handlers(cls)
+    if getattr(cls, "is_serializable", False) is True:
+        return dict.fromkeys(_locking_operation_names(cls, found), "transact")
     for name, parts in found.items():
-        check_complete(cls, name, parts)
-        is_async = calls_out(cls, name, parts)
+        _check_complete(cls, name, parts)
+        is_async = _is_async(cls, f"{_first_part(parts)}_{name}")
         for part in sorted(parts, key=_ORDER.index):
             arguments = 1 if part == "ask" else 3 if part in _FINISHERS else 2 + ("ask" in parts)
-            check_method(cls, part, name, arguments, is_async=is_async)
-    return {name: "prepare" in parts for name, parts in sorted(found.items())}
+            _check_method(cls, part, name, arguments, is_async=is_async)
+    return {name: _first_part(parts) for name, parts in sorted(found.items())}
 
 
 def bind_operations(service: object) -> dict[str, Operation]:
-    if _is_serializable(type(service)):
-        return _bind_locking(service)
-    return {
-        name: _bind(service, name, prepares)
-        for name, prepares in operation_names(type(service)).items()
-    }
+    cls = type(service)
+    bound = {name: _bind(service, name, part) for name, part in operation_names(cls).items()}
+    if not bound and getattr(cls, "is_serializable", False) is True:
+        problem = f"is missing, so it has no operation: {_write('transact_x')}"
+        raise definition_error(cls, "transact_x", problem)
+    return bound
 
 
 def check_service_name(cls: type, name: object) -> None:
@@ -309,103 +308,75 @@ def call_ms_max_of(service: object) -> int:
     return allowed
 
 
-def _bind(service: object, name: str, prepares: bool) -> Operation:  # noqa: FBT001 - an item of operation_names
-    cls = type(service)
-    run_name = f"{'prepare' if prepares else 'perform'}_{name}"
-    is_async = calls_out(cls, name, {"prepare" if prepares else "perform"})
-    ask = getattr(service, f"ask_{name}", None)
-    hints = annotations_of(cls, run_name)
-    request = expect_model(cls, run_name, "its request", hints["arguments"][1])
-    result = _result_model(cls, run_name, hints["return"])
-    if ask is not None and annotations_of(cls, f"ask_{name}")["arguments"][0] is not request:
+def _bind(service: object, name: str, part: str) -> Operation:
+    cls, method, locks = type(service), f"{part}_{name}", part == "transact"
+    is_async, ask = _is_async(cls, method), getattr(service, f"ask_{name}", None)
+    if locks and NotYet in _members(_annotations(cls, method)[1]):
+        raise definition_error(
+            cls,
+            method,
+            "must not return NotYet: raytx makes a step wait for its locks, "
+            "so return a result or Refused",
+        )
+    request, result = models_of(cls, method, "result", (Refused,) if locks else (Refused, NotYet))
+    if ask is not None and _annotations(cls, f"ask_{name}")[0][0] is not request:
         raise definition_error(cls, f"ask_{name}", f"must take the request {request.__name__}")
-    for finisher in [f"commit_{name}", f"rollback_{name}"] if prepares else []:
-        _check_finisher(cls, finisher, request, result, is_async=is_async)
+    for finisher in _FINISHERS if part == "prepare" else ():
+        _check_finisher(cls, f"{finisher}_{name}", request, result, is_async=is_async)
     return Operation(
         name=name,
-        prepares=prepares,
+        prepares=part != "perform",
         request=request,
         result=result,
-        run=getattr(service, run_name),
+        run=getattr(service, method),
         ask=ask,
         commit=getattr(service, f"commit_{name}", None),
         rollback=getattr(service, f"rollback_{name}", None),
         is_async=is_async,
-        call_ms_max=call_ms_max_of(service),
+        call_ms_max=CALL_MS_MAX if locks else call_ms_max_of(service),
+        locks=locks,
     )
 
 
-def _is_serializable(cls: type) -> bool:
-    return getattr(cls, "is_serializable", False) is True
-
-
-def _locking_operation_names(cls: type) -> list[str]:
-    """Find and check the `transact_x` methods of a serializable service."""
-    for name, parts in find_handlers(cls).items():
+def _locking_operation_names(cls: type, others: Mapping[str, set[str]]) -> list[str]:
+    """Find and check the `transact_x` methods; a serializable service has no other handlers."""
+    for name, parts in others.items():
         raise definition_error(
             cls,
-            f"{min(parts, key=_ORDER.index)}_{name}",
+            f"{_first_part(parts)}_{name}",
             "is not allowed in a SerializableService, where every write takes a lock: "
-            f"{_write_transact(name)}, or move it to a Service; rename it if it is not a handler",
+            f"{_write(f'transact_{name}')}, or move it to a Service; "
+            "rename it if it is not a handler",
         )
-    methods = [one for one in dir(cls) if one.startswith("transact_")]
-    names = [one.removeprefix("transact_") for one in methods if callable(getattr(cls, one))]
+    names = names_after(cls, "transact_")
     for name in names:
-        _check_transact(cls, name)
+        check_state_method(cls, f"transact_{name}")
     return names
 
 
-def _check_transact(cls: type, name: str) -> None:
-    method = f"transact_{name}"
-    if TRANSACT.fullmatch(method) is None:
-        raise definition_error(
-            cls,
-            method,
-            "is not a handler: an operation's name has lower-case letters, digits and _ only",
-        )
-    _check_state_method(
-        cls,
-        method,
-        _write_transact(name),
-        "a serializable service makes no external calls (move them to a Service)",
+def _first_part(parts: set[str]) -> str:
+    return min(parts, key=_ORDER.index)
+
+
+def _write(method: str) -> str:
+    return f"write `def {method}(self, state: State, request: ...) -> ...`"
+
+
+def models_of(
+    cls: type, method: str, what: str, others: tuple[type, ...]
+) -> tuple[type[BaseModel], type[BaseModel]]:
+    """The models of a method's request, and of `what` it returns besides the other types."""
+    arguments, returned = _annotations(cls, method)
+    left = [member for member in _members(returned) if member not in others]
+    one = f"one {what} besides {' and '.join(other.__name__ for other in others)}"
+    return (
+        _expect_model(cls, method, "its request", arguments[1]),
+        _expect_model(cls, method, one, left[0] if len(left) == 1 else None),
     )
 
 
-def _write_transact(name: str) -> str:
-    return f"write `def transact_{name}(self, state: State, request: ...) -> ...`"
-
-
-def _bind_locking(service: object) -> dict[str, Operation]:
-    cls, bound = type(service), {}
-    for name in _locking_operation_names(cls):
-        method = f"transact_{name}"
-        hints = annotations_of(cls, method)
-        if NotYet in _members(hints["return"]):
-            raise definition_error(
-                cls,
-                method,
-                "must not return NotYet: raytx makes a step wait for its locks, "
-                "so return a result or Refused",
-            )
-        request = expect_model(cls, method, "its request", hints["arguments"][1])
-        result = besides(hints["return"], Refused)
-        bound[name] = Operation(
-            name=name,
-            prepares=True,
-            request=request,
-            result=expect_model(cls, method, "one result besides Refused", result),
-            run=getattr(service, method),
-            locks=True,
-        )
-    if not bound:
-        raise definition_error(
-            cls, "transact_x", f"is missing, so it has no operation: {_write_transact('x')}"
-        )
-    return bound
-
-
-def annotations_of(cls: type, method: str) -> Mapping[str, Any]:
-    """Resolve a method's annotations: the list of its `arguments` after self, and its `return`."""
+def _annotations(cls: type, method: str) -> tuple[list[Any], Any]:
+    """Resolve the annotations of a method's arguments after self, and of its return value."""
     function = inspect.getattr_static(cls, method)
     names = list(inspect.signature(function).parameters)[1:]
     try:
@@ -417,13 +388,13 @@ def annotations_of(cls: type, method: str) -> Mapping[str, Any]:
             f"has an annotation that cannot be resolved ({error}): "
             "import it at the top of the module, not under TYPE_CHECKING or in a function",
         ) from None
-    return {"arguments": [hints.get(name) for name in names], "return": hints.get("return")}
+    return [hints.get(name) for name in names], hints.get("return")
 
 
 def _check_finisher(
     cls: type, method: str, request: type[BaseModel], result: type[BaseModel], *, is_async: bool
 ) -> None:
-    arguments = annotations_of(cls, method)["arguments"]
+    arguments, _ = _annotations(cls, method)
     # Without a result, what the prepare has done outside is unknown
     unknown = is_async and method.startswith("rollback_")
     expected: Any = Optional[result] if unknown else result  # noqa: UP045 - `|` makes another type
@@ -436,23 +407,12 @@ def _check_finisher(
         )
 
 
-def _result_model(cls: type, method: str, annotation: Any) -> type[BaseModel]:
-    result = besides(annotation, Refused, NotYet)
-    return expect_model(cls, method, "one result besides Refused and NotYet", result)
-
-
-def besides(annotation: Any, *others: type) -> Any:
-    """The only member of a union besides these types; None if there is none, or several."""
-    left = [member for member in _members(annotation) if member not in others]
-    return left[0] if len(left) == 1 else None
-
-
 def _members(annotation: Any) -> tuple[Any, ...]:
     is_union = typing.get_origin(annotation) in (Union, types.UnionType)
     return typing.get_args(annotation) if is_union else (annotation,)
 
 
-def expect_model(cls: type, method: str, what: str, annotation: Any) -> type[BaseModel]:
+def _expect_model(cls: type, method: str, what: str, annotation: Any) -> type[BaseModel]:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     found = "nothing" if annotation is None else getattr(annotation, "__name__", repr(annotation))
@@ -479,7 +439,7 @@ def definition_error(cls: type, member: str, problem: str) -> DefiniteError:
     )
 
 
-def find_handlers(cls: type) -> dict[str, set[str]]:
+def _find_handlers(cls: type) -> dict[str, set[str]]:
     """Return, for each operation, the parts that have a method, such as prepare and ask."""
     found: dict[str, set[str]] = {}
     misnamed: dict[str, set[str]] = {}
@@ -490,24 +450,17 @@ def find_handlers(cls: type) -> dict[str, set[str]]:
             named.setdefault(match[2], set()).add(match[1])
     for name, parts in misnamed.items():
         if parts >= {"prepare", "commit", "rollback"}:
-            raise definition_error(
-                cls,
-                f"prepare_{name}",
-                "is not a handler: an operation's name has lower-case letters, digits and _ only",
-            )
+            raise definition_error(cls, f"prepare_{name}", _BAD_NAME)
     return found
 
 
-def query_names(cls: type) -> list[str]:
-    """The methods of a service class that may be queries, without `query_`."""
-    return [
-        name.removeprefix("query_")
-        for name in dir(cls)
-        if name.startswith("query_") and callable(getattr(cls, name))
-    ]
+def names_after(cls: type, prefix: str) -> list[str]:
+    """The names of the methods that have this prefix, without it."""
+    found = [name for name in dir(cls) if name.startswith(prefix) and callable(getattr(cls, name))]
+    return [name.removeprefix(prefix) for name in found]
 
 
-def check_complete(cls: type, name: str, have: set[str]) -> None:
+def _check_complete(cls: type, name: str, have: set[str]) -> None:
     """Reject an operation that lacks a method, or has one too many."""
     if "prepare" in have and "perform" in have:
         raise definition_error(
@@ -517,7 +470,7 @@ def check_complete(cls: type, name: str, have: set[str]) -> None:
         )
     if "prepare" not in have and "perform" not in have:
         method = f"{min(have)}_{name}"
-        advice = suggest_rename(cls, f"prepare_{name}", f"perform_{name}")
+        advice = _suggest_rename(cls, f"prepare_{name}", f"perform_{name}")
         raise definition_error(
             cls,
             method,
@@ -527,7 +480,7 @@ def check_complete(cls: type, name: str, have: set[str]) -> None:
     wanted = {"prepare", "commit", "rollback"} if "prepare" in have else {"perform"}
     for part in sorted(wanted - have):
         advice = (
-            suggest_rename(cls, f"{part}_{name}")
+            _suggest_rename(cls, f"{part}_{name}")
             or f"prepare_{name} needs commit_{name} and rollback_{name}"
         )
         raise definition_error(cls, f"{part}_{name}", f"is missing: {advice}")
@@ -537,15 +490,11 @@ def check_complete(cls: type, name: str, have: set[str]) -> None:
         )
 
 
-def calls_out(cls: type, name: str, parts: set[str]) -> bool:
-    """Whether the handlers of an operation are `async def`."""
-    method = f"{'prepare' if 'prepare' in parts else 'perform'}_{name}"
-    return any(
-        map(inspect.iscoroutinefunction, _wrapped(inspect.getattr_static(cls, method, None)))
-    )
+def _is_async(cls: type, method: str) -> bool:
+    return any(map(inspect.iscoroutinefunction, _wrapped(inspect.getattr_static(cls, method))))
 
 
-def check_method(cls: type, part: str, name: str, arguments: int, *, is_async: bool) -> None:
+def _check_method(cls: type, part: str, name: str, arguments: int, *, is_async: bool) -> None:
     """Reject a handler of the wrong kind, or one that does not take `arguments` after self."""
     method = f"{part}_{name}"
     function = _plain_method(cls, method)
@@ -564,7 +513,7 @@ def check_method(cls: type, part: str, name: str, arguments: int, *, is_async: b
     _check_arguments(cls, method, name, function, arguments)
 
 
-def suggest_rename(cls: type, *names: str) -> str:
+def _suggest_rename(cls: type, *names: str) -> str:
     """Suggest to rename a member that may be one of these names misspelt; "" if none is."""
     others = [
         member
@@ -577,13 +526,9 @@ def suggest_rename(cls: type, *names: str) -> str:
     return ""
 
 
-def check_ran(returned: object) -> str:
+def _check_ran(returned: object) -> str:
     """Describe the mistake if a handler returned a coroutine or generator; otherwise ""."""
-    if returned is None or not (
-        inspect.isawaitable(returned)
-        or inspect.isgenerator(returned)
-        or inspect.isasyncgen(returned)
-    ):
+    if not (inspect.isawaitable(returned) or isinstance(returned, _GENERATORS)):
         return ""
     if inspect.iscoroutine(returned):
         # Otherwise Python warns that it was never awaited
@@ -606,33 +551,24 @@ def _plain_method(cls: type, method: str) -> Any:
     return function
 
 
-def check_query(cls: type, name: str) -> None:
-    """Reject a method that is named like a query but cannot be one."""
-    method = f"query_{name}"
-    if QUERY.fullmatch(method) is None:
-        raise definition_error(
-            cls, method, "is no query, whose name has lower-case letters, digits and _ only"
-        )
-    right = f"write `def {method}(self, state: State, request: ...) -> ...`"
-    _check_state_method(cls, method, right, "a query only reads the state")
-
-
-def _check_state_method(cls: type, method: str, right: str, why_synchronous: str) -> None:
-    """Reject a method that is not a plain function of the state and a request."""
+def check_state_method(cls: type, method: str) -> None:
+    """Reject a query or transact that is not a plain function of the state and a request."""
+    part, _, name = method.partition("_")
+    (bad_name, why_synchronous), right = _STATE_METHODS[part], _write(method)
+    if not NAME.fullmatch(name):
+        raise definition_error(cls, method, bad_name)
     function = _plain_method(cls, method)
     for one in _wrapped(function):
         if inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one):
             raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")
         if inspect.isgeneratorfunction(one):
-            raise definition_error(
-                cls, method, "has a yield, and nobody iterates over it: return instead"
-            )
+            raise definition_error(cls, method, _HAS_YIELD)
     given = len(inspect.signature(function).parameters) - 1
     if given != _STATE_AND_REQUEST:
         raise definition_error(
             cls, method, f"takes {given} arguments after self, must take 2: {right}"
         )
-    _check_arguments(cls, method, method.partition("_")[2], function, _STATE_AND_REQUEST)
+    _check_arguments(cls, method, name, function, _STATE_AND_REQUEST)
 
 
 def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any]) -> None:
@@ -682,16 +618,14 @@ def _check_synchronous(cls: type, method: str, name: str, functions: list[Any]) 
             else f"takes a call, so it must be `async def`, as all handlers of {name}",
         )
     if any(map(inspect.isgeneratorfunction, functions)):
-        raise definition_error(
-            cls, method, "has a yield, and nobody iterates over it: return instead"
-        )
+        raise definition_error(cls, method, _HAS_YIELD)
 
 
 def _check_arguments(cls: type, method: str, name: str, function: Any, arguments: int) -> None:
     given: Mapping[str, inspect.Parameter] = inspect.signature(function).parameters
     names = list(given)[1:]
     if len(names) != arguments:
-        advice = suggest_rename(cls, f"ask_{name}") if len(names) == arguments + 1 else ""
+        advice = _suggest_rename(cls, f"ask_{name}") if len(names) == arguments + 1 else ""
         raise definition_error(
             cls,
             method,

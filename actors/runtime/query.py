@@ -9,14 +9,7 @@ from typing import Any
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.operation import (
-    Refused,
-    annotations_of,
-    besides,
-    check_query,
-    expect_model,
-    query_names,
-)
+from raytx.actors.runtime.operation import Refused, check_state_method, models_of, names_after
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
@@ -115,10 +108,13 @@ class Queries(dict[str, Query]):
 
 
 def bind_queries(service: object) -> Queries:
-    queries = Queries()
-    for name in query_names(type(service)):
+    queries, cls = Queries(), type(service)
+    for name in names_after(cls, "query_"):
+        method = f"query_{name}"
         try:
-            queries[name] = _bind(service, name)
+            check_state_method(cls, method)
+            models = models_of(cls, method, "answer", (Refused,))
+            queries[name] = Query(name, *models, getattr(service, method))
         except DefiniteError as error:
             queries.misfits[name] = error
     return queries
@@ -140,13 +136,3 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
             ErrorCode.INVALID_INPUT, f"service {service!r} has no query {name!r}: {known}"
         )
     return found
-
-
-def _bind(service: object, name: str) -> Query:
-    cls, method = type(service), f"query_{name}"
-    check_query(cls, name)
-    hints = annotations_of(cls, method)
-    request = expect_model(cls, method, "its request", hints["arguments"][1])
-    answer = besides(hints["return"], Refused)
-    answer = expect_model(cls, method, "one answer besides Refused", answer)
-    return Query(name, request, answer, getattr(service, method))
