@@ -18,19 +18,11 @@ Sums = defaultdict[str, int]
 
 
 class DepositLine(Protocol):
-    """Money from outside for one account."""
+    """Money from outside for one account; `blocked` is changed only if it is not None."""
 
-    @property
-    def account(self) -> str:
-        """Id of the account."""
-
-    @property
-    def amount_minor(self) -> int:
-        """How much, in minor units."""
-
-    @property
-    def blocked(self) -> bool | None:
-        """Whether the account is blocked from now on; None leaves it as it is."""
+    account: str
+    amount_minor: int
+    blocked: bool | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,19 +30,15 @@ class StoredAccounts:
     """Accounts that cannot be overdrawn, each stored as a dictionary under `account/<id>`.
 
     All have `balance_minor`, `held_minor` (the part of the balance that is on hold) and `blocked`.
-    The names of the other fields differ between the services; stored data keeps them.
-
-    Args:
-        opened: the field that says whether a deposit has committed; before that, an account cannot
-            be used.
-        captured: the field with the total of what was captured.
-        deposited: the field with the total of what was deposited.
-        open_deposits: the field that counts the deposits that are prepared and undecided.
+    The services have different names for the other fields, which stored data keeps.
     """
 
+    # Whether a deposit has committed; before that, an account cannot be used
     opened: str
+    # Totals of the money that was captured and deposited
     captured: str
     deposited: str
+    # The number of deposits that are prepared and undecided
     open_deposits: str
 
     def hold(
@@ -106,19 +94,18 @@ class StoredAccounts:
 
     def commit_deposit(self, state: State, lines: Iterable[DepositLine]) -> None:
         """Put the money into the accounts, which can be used from now on."""
-        by_account: dict[str, list[DepositLine]] = {}
+        accounts: dict[str, Any] = {}
         for line in lines:
-            by_account.setdefault(line.account, []).append(line)
-        for name, deposits in by_account.items():
-            account = state[f"account/{name}"]
-            amount = sum(line.amount_minor for line in deposits)
-            account["balance_minor"] += amount
-            account[self.deposited] += amount
+            key = f"account/{line.account}"
+            account = accounts[key] = accounts.get(key) or state[key]
+            account["balance_minor"] += line.amount_minor
+            account[self.deposited] += line.amount_minor
+            if line.blocked is not None:
+                account["blocked"] = line.blocked
+        for key, account in accounts.items():
             account[self.open_deposits] -= 1
             account[self.opened] = True
-            for line in deposits:
-                account["blocked"] = account["blocked"] if line.blocked is None else line.blocked
-            state[f"account/{name}"] = account
+            state[key] = account
 
     def rollback_deposit(self, state: State, lines: Iterable[DepositLine]) -> None:
         """Delete the accounts that this deposit made, unless another deposit needs them."""

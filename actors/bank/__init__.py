@@ -108,12 +108,11 @@ def _transfer(name: str, payer_bank: str, payee_bank: str) -> Saga:
     )
 
 
-def _open_north(context: Context) -> Any:
-    return {"lines": [line.model_dump() for line in context.input.north]}
+def _open(side: str, bank: str) -> Step:
+    def request(context: Context) -> Any:
+        return {"lines": [line.model_dump() for line in getattr(context.input, side)]}
 
-
-def _open_south(context: Context) -> Any:
-    return {"lines": [line.model_dump() for line in context.input.south]}
+    return Step(name=side, service=bank, operation="open", request=request, compensation="withdraw")
 
 
 transfer = _transfer("transfer", NORTH, SOUTH)
@@ -123,22 +122,7 @@ open_accounts = Saga(
     name="open_accounts",
     input=OpenAccounts,
     example=sample_accounts,
-    steps=[
-        Step(
-            name="north",
-            service=NORTH,
-            operation="open",
-            request=_open_north,
-            compensation="withdraw",
-        ),
-        Step(
-            name="south",
-            service=SOUTH,
-            operation="open",
-            request=_open_south,
-            compensation="withdraw",
-        ),
-    ],
+    steps=[_open("north", NORTH), _open("south", SOUTH)],
 )
 
 _OPENING_LINES = [

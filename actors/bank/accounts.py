@@ -150,8 +150,7 @@ class Accounts(Service):
         """Check that accounts and ledger rows, each summed on its own, agree to the penny.
 
         Once no transfer is open, the totals of all banks together show as much money received as
-        sent. Memory
-        grows with the accounts, not with the transfers.
+        sent. Memory grows with the accounts, not with the transfers.
         """
         checks = AuditChecks(purged=purged)
         ledger = LedgerSums(
@@ -171,17 +170,7 @@ class Accounts(Service):
 
 
 def _new_account() -> dict[str, Any]:
-    return {
-        "balance_minor": 0,
-        "held_minor": 0,
-        "announced_minor": 0,
-        "opened_minor": 0,
-        "sent_minor": 0,
-        "received_minor": 0,
-        "blocked": False,
-        "open": False,
-        "openings": 0,
-    }
+    return {**dict.fromkeys(_TOTALS, 0), "blocked": False, "open": False, "openings": 0}
 
 
 def _check_account(

@@ -26,34 +26,19 @@ from raytx.actors.models import (
     Identifier,
     Message,
     Phone,
-    Quantity,
-    Sku,
-    UnitPrice,
     omit_default,
 )
 from raytx.actors.shop.examples import OPENING, sample_books, sample_order, sample_return
 from raytx.actors.shop.inventory import Inventory, StockLine
 from raytx.actors.shop.notification import Notification
 from raytx.actors.shop.payment import CURRENCY_DEFAULT, AccountLine, Payment
-from raytx.actors.shop.prices import divide_amount, is_goods, line_cost
+from raytx.actors.shop.prices import OrderLine, divide_amount, is_goods, line_cost
 from raytx.actors.shop.shipping import Shipping
 from raytx.orchestrator.core.saga import Context, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
 # Without 13 digits in a row, which may be a card number
 _CARD_TOKEN = re.compile(r"(?!.*[0-9]{13})tok_[A-Za-z0-9_]{1,60}")
-
-
-class OrderLine(Message):
-    """Units of one SKU at one price; several lines may have the same SKU, also at other prices.
-
-    A line with a negative price is a voucher. Vouchers and the SKUs in `prices.FEES` take nothing
-    from stock.
-    """
-
-    sku: Sku
-    quantity: Quantity
-    unit_price_minor: UnitPrice
 
 
 Lines = Annotated[list[OrderLine], Field(min_length=1, max_length=LINES_MAX)]
@@ -298,41 +283,19 @@ open_books = Saga(
 )
 
 
-def _reserve_without_costs(context: Context) -> Any:
-    order: PlaceOrder = context.input
-    return {"order_id": order.order_id, "lines": _units(order.lines)}
+def _first_version(saga: Saga, step_name: str, *fields: str) -> Saga:
+    """Version 1 sent no costs to inventory; transactions that began with it end with it."""
+
+    def request(context: Context) -> Any:
+        lines = [(line.sku, line.quantity) for line in context.input.lines]
+        return {name: getattr(context.input, name) for name in fields} | {"lines": lines}
+
+    steps = [replace(one, request=request) if one.name == step_name else one for one in saga.steps]
+    return replace(saga, version=1, steps=steps)
 
 
-def _restock_without_costs(context: Context) -> Any:
-    returned: ReturnItems = context.input
-    return {
-        "order_id": returned.order_id,
-        "return_id": returned.return_id,
-        "lines": _units(returned.lines),
-    }
-
-
-def _units(lines: Iterable[OrderLine]) -> list[tuple[str, int]]:
-    return [(line.sku, line.quantity) for line in lines]
-
-
-# Version 1 sent no costs to inventory. Transactions that began with it end with it.
-_place_order_1 = replace(
-    place_order,
-    version=1,
-    steps=[
-        replace(step, request=_reserve_without_costs) if step.name == "reserve" else step
-        for step in place_order.steps
-    ],
-)
-_return_items_1 = replace(
-    return_items,
-    version=1,
-    steps=[
-        replace(step, request=_restock_without_costs) if step.name == "restock" else step
-        for step in return_items.steps
-    ],
-)
+_place_order_1 = _first_version(place_order, "reserve", "order_id")
+_return_items_1 = _first_version(return_items, "restock", "order_id", "return_id")
 
 app = App(
     services=[Inventory(), Payment(), Shipping(), Notification()],

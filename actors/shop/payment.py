@@ -297,14 +297,9 @@ def _check_refund(payment: Mapping[str, Any], request: RefundRequest) -> Refused
 class PaymentRequest(Protocol):
     """The fields of a request that a payment stores."""
 
-    @property
-    def account(self) -> str: ...
-
-    @property
-    def amount_minor(self) -> int: ...
-
-    @property
-    def currency(self) -> str: ...
+    account: str
+    amount_minor: int
+    currency: str
 
 
 def stored_payment(request: PaymentRequest, phase: str) -> dict[str, Any]:

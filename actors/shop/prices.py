@@ -2,41 +2,37 @@
 
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_HALF_UP, Decimal
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
+
+from raytx.actors.models import Message, Quantity, Sku, UnitPrice
 
 # SKUs that are charged and not taken from stock
 FEES = frozenset({"SHIPPING", "POSTAGE", "DELIVERY"})
 
 
-class PricedLine(Protocol):
-    """One line of an order as the customer sees it."""
+class OrderLine(Message):
+    """Units of one SKU at one price; several lines may have the same SKU, also at other prices.
 
-    @property
-    def sku(self) -> str: ...
+    A line with a negative price is a voucher. Vouchers and the SKUs in `prices.FEES` take nothing
+    from stock.
+    """
 
-    @property
-    def quantity(self) -> int: ...
-
-    @property
-    def unit_price_minor(self) -> int | float:
-        """Price of one unit in minor units; negative for a voucher."""
+    sku: Sku
+    quantity: Quantity
+    unit_price_minor: UnitPrice
 
 
 class Costs(NamedTuple):
-    """How an amount is divided among the goods and the fees of an order.
+    """How an amount is divided among the goods and the fees of an order."""
 
-    Attributes:
-        units: (SKU, quantity) of every line of goods.
-        minor: what each of these lines costs, less its share of all discounts, in minor units.
-        fees_minor: the rest of the amount.
-    """
-
+    # SKU and quantity of each line of goods
     units: list[tuple[str, int]]
+    # The cost of each of these lines, less its share of all discounts
     minor: list[int]
     fees_minor: int
 
 
-def divide_amount(lines: Iterable[PricedLine], amount_minor: int, fees_minor: int = 0) -> Costs:
+def divide_amount(lines: Iterable[OrderLine], amount_minor: int, fees_minor: int = 0) -> Costs:
     """Divide an amount among the lines it pays for: fees first, so that discounts reduce the goods.
 
     `fees_minor` are fees that the amount includes besides the lines.
@@ -59,7 +55,7 @@ def divide_amount(lines: Iterable[PricedLine], amount_minor: int, fees_minor: in
     return Costs(units, minor if paid == full else _scale(minor, full, paid), amount_minor - paid)
 
 
-def line_cost(line: PricedLine) -> int:
+def line_cost(line: OrderLine) -> int:
     """Quantity times price in whole minor units; half a unit is rounded up."""
     price = line.unit_price_minor
     if type(price) is int:
@@ -67,7 +63,7 @@ def line_cost(line: PricedLine) -> int:
     return int((line.quantity * Decimal(str(price))).quantize(Decimal(1), ROUND_HALF_UP))
 
 
-def is_goods(line: PricedLine) -> bool:
+def is_goods(line: OrderLine) -> bool:
     return line.unit_price_minor >= 0 and line.sku not in FEES
 
 

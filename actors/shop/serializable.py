@@ -8,137 +8,79 @@ The outbox entry is part of the transaction too. An order is refused as out of s
 stock is really sold, never because of an order that aborts later.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from raytx.actors import shop
-from raytx.actors.models import OrderLookup
 from raytx.actors.service import NotYet, Refused, SerializableService, Service, State
 from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.prices import is_goods
 from raytx.orchestrator.core.saga import Context, Step
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
-
-RequestT = TypeVar("RequestT")
-ResultT = TypeVar("ResultT")
 
 _stock = inventory.Inventory()
 _accounts = payment.Payment()
 _parcels = shipping.Shipping()
-_outbox = notification.Notification()
 
 
-def _at_once(
-    prepare: Callable[[State, RequestT], ResultT | Refused | NotYet],
-    commit: Callable[[State, RequestT, ResultT], None],
-    state: State,
-    request: RequestT,
-) -> ResultT | Refused:
-    result = prepare(state, request)
-    # A prepare waits only for another transaction's hold, and there are none here
-    assert not isinstance(result, NotYet)
-    if not isinstance(result, Refused):
-        commit(state, request, result)
-    return result
+def _at_once(prepare: Callable[..., Any], commit: Callable[..., None]) -> Callable[..., Any]:
+    """Make a `transact_x` method that runs an ordinary prepare and its commit."""
+
+    def transact(_self: Service, state: State, request: Any) -> Any:
+        result = prepare(state, request)
+        # A prepare waits only for another transaction's hold, and there are none here
+        assert not isinstance(result, NotYet)
+        if not isinstance(result, Refused):
+            commit(state, request, result)
+        return result
+
+    # A service reads its models from the annotations
+    models = commit.__annotations__
+    transact.__annotations__ = {"request": models["request"], "return": models["result"] | Refused}
+    return transact
 
 
-class _Audited(SerializableService):
-    """A service that is audited like its counterpart in the ordinary shop."""
-
-    counterpart: Service
-
-    def audit(
-        self, state: State, rows: Iterable[LedgerRow], *, purged: bool = False
-    ) -> ServiceAudit:
-        return self.counterpart.audit(state, rows, purged=purged)
-
-
-class Inventory(_Audited):
+class Inventory(SerializableService):
     """Sells stock, takes returns back, and receives goods."""
 
     name = "inventory"
-    counterpart = _stock
-
-    def transact_reserve(
-        self, state: State, request: inventory.ReserveRequest
-    ) -> inventory.Reserved | Refused:
-        return _at_once(_stock.prepare_reserve, _stock.commit_reserve, state, request)
-
-    def transact_restock(
-        self, state: State, request: inventory.RestockRequest
-    ) -> inventory.Restocked | Refused:
-        return _at_once(_stock.prepare_restock, _stock.commit_restock, state, request)
-
-    def transact_receive(
-        self, state: State, request: inventory.ReceiveRequest
-    ) -> inventory.Received | Refused:
-        return _at_once(_stock.prepare_receive, _stock.commit_receive, state, request)
-
-    def query_stock(
-        self, state: State, request: inventory.StockLookup
-    ) -> inventory.Stock | Refused:
-        return _stock.query_stock(state, request)
-
-    def query_order(self, state: State, request: OrderLookup) -> inventory.SoldOrder | Refused:
-        return _stock.query_order(state, request)
+    transact_reserve = _at_once(_stock.prepare_reserve, _stock.commit_reserve)
+    transact_restock = _at_once(_stock.prepare_restock, _stock.commit_restock)
+    transact_receive = _at_once(_stock.prepare_receive, _stock.commit_receive)
+    query_stock = inventory.Inventory.query_stock
+    query_order = inventory.Inventory.query_order
+    audit = _stock.audit
 
 
-class Payment(_Audited):
+class Payment(SerializableService):
     """Charges accounts, refunds payments, and takes deposits."""
 
     name = "payment"
-    counterpart = _accounts
-
-    def transact_authorize(
-        self, state: State, request: payment.AuthorizeRequest
-    ) -> payment.Authorized | Refused:
-        return _at_once(_accounts.prepare_authorize, _accounts.commit_authorize, state, request)
-
-    def transact_refund(
-        self, state: State, request: payment.RefundRequest
-    ) -> payment.Refunded | Refused:
-        return _at_once(_accounts.prepare_refund, _accounts.commit_refund, state, request)
-
-    def transact_deposit(
-        self, state: State, request: payment.DepositRequest
-    ) -> payment.Deposited | Refused:
-        return _at_once(_accounts.prepare_deposit, _accounts.commit_deposit, state, request)
-
-    def query_balance(
-        self, state: State, request: payment.AccountLookup
-    ) -> payment.Balance | Refused:
-        return _accounts.query_balance(state, request)
+    transact_authorize = _at_once(_accounts.prepare_authorize, _accounts.commit_authorize)
+    transact_refund = _at_once(_accounts.prepare_refund, _accounts.commit_refund)
+    transact_deposit = _at_once(_accounts.prepare_deposit, _accounts.commit_deposit)
+    query_balance = payment.Payment.query_balance
+    audit = _accounts.audit
 
 
-class Shipping(_Audited):
+class Shipping(SerializableService):
     """Dispatches one shipment for each order."""
 
     name = "shipping"
-    counterpart = _parcels
-
-    def transact_create(
-        self, state: State, request: shipping.CreateRequest
-    ) -> shipping.Created | Refused:
-        return _at_once(_parcels.prepare_create, _parcels.commit_create, state, request)
-
-    def query_shipment(self, state: State, request: OrderLookup) -> shipping.Shipment | Refused:
-        return _parcels.query_shipment(state, request)
+    transact_create = _at_once(_parcels.prepare_create, _parcels.commit_create)
+    query_shipment = shipping.Shipping.query_shipment
+    audit = _parcels.audit
 
 
-class Notification(_Audited):
+class Notification(SerializableService):
     """Writes the confirmation of an order into the outbox."""
 
     name = "notification"
-    counterpart = _outbox
-
-    def transact_send(self, state: State, request: notification.SendRequest) -> notification.Sent:
-        return _outbox.perform_send(state, request)
-
-    def query_outbox(self, state: State, request: OrderLookup) -> notification.Outbox:
-        return _outbox.query_outbox(state, request)
+    transact_send = notification.Notification.perform_send
+    query_outbox = notification.Notification.query_outbox
+    audit = notification.Notification().audit
 
 
 def ship_request(order: shop.PlaceOrder) -> dict[str, Any]:

@@ -42,8 +42,7 @@ def _record(context: Context) -> Any:
 
 
 def _notify(context: Context) -> Any:
-    (notify,) = (step for step in shop.place_order.steps if step.name == "notify")
-    return notify.request(context) | {"message_id": context.transaction}
+    return shop.place_order.by_name["notify"].request(context) | {"message_id": context.transaction}
 
 
 def _pay_back(context: Context) -> Any:
