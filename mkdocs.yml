@@ -2,7 +2,7 @@ site_name: raytx
 site_description: Transactions across services for Ray
 site_dir: build/site
 exclude_docs: |
-  /generate.py
+  /*.py
   __pycache__/
 extra_css: [site.css]
 
@@ -34,18 +34,24 @@ plugins:
       handlers:
         python:
           options:
+            extensions: [dataclasses, docs/signatures.py]
             heading_level: 3
             show_root_heading: true
             show_source: false
             show_bases: false
+            show_overloads: false
             separate_signature: true
             show_signature_annotations: true
             merge_init_into_class: true
             members_order: source
             docstring_section_style: list
             inherited_members: [done, add_done_callback]
-            # msgspec generates its constructors, so the parser cannot see their parameters
-            docstring_options: { warn_unknown_params: false, warn_missing_types: false }
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+              # msgspec generates its constructors, so the parser cannot see their parameters
+              warn_unknown_params: false
+              warn_missing_types: false
             filters:
               - "!^_"
               # Members that only raytx itself calls

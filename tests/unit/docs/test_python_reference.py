@@ -55,13 +55,18 @@ INTERNAL = {
 
 
 @pytest.fixture(scope="module")
-def sections(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
-    """The words of each public name's section in the built reference."""
+def page(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The HTML of the built reference."""
     site = tmp_path_factory.mktemp("site")
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(site)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr
-    page = (site / "reference/python/index.html").read_text().partition("</article>")[0]
+    return (site / "reference/python/index.html").read_text().partition("</article>")[0]
+
+
+@pytest.fixture(scope="module")
+def sections(page: str) -> dict[str, set[str]]:
+    """The words of each public name's section."""
     _, *parts = re.split(r'<h3 id="(raytx\.[\w.]+)"', page)
     return {
         name: set(re.findall(r"\w+", html.unescape(re.sub(r"<[^>]*>", " ", text))))
@@ -91,6 +96,14 @@ def test_every_member_is_in_its_section(sections: dict[str, set[str]], name: str
     public = members(PUBLIC[name]) - INTERNAL[name]
     assert public
     assert public - sections[name] == set()
+
+
+def test_signatures_show_no_private_name_and_no_internal_constant(page: str) -> None:
+    blocks = re.findall(r'<div class="[^"]*doc-signature.*?</div>', page, re.DOTALL)
+    text = re.sub(r"\s+", " ", html.unescape(re.sub(r"<[^>]*>", "", "\n".join(blocks))))
+    assert "deadline_ms: int | timedelta = 30000" in text
+    assert re.findall(r"\b_\w+", text) == []
+    assert re.findall(r"\w+: [^=:]+ = [A-Z][A-Z_]+\b", text) == []
 
 
 def test_the_defaults_of_the_retries_are_those_of_the_code() -> None:
