@@ -19,7 +19,7 @@ from raytx.orchestrator.client import query_sender
 from raytx.orchestrator.core.ids import KEY_BYTES_MAX
 from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.core.records import State
-from raytx.orchestrator.core.saga import DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, INPUT_BYTES_MAX
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
 from raytx.orchestrator.core.settings import FaultSettings, Settings
 from raytx.orchestrator.core.transaction import TRANSITIONS, Event
 from raytx.orchestrator.errors import CATALOGUE
@@ -96,16 +96,6 @@ def limits_table() -> str:
     return _table(
         ("Item", "Limit", "Beyond the limit"),
         [
-            (
-                "retention (`retention_ms`)",
-                f"{Settings().retention_ms // 86_400_000} days",
-                "a reused key starts a new transaction",
-            ),
-            (
-                "default deadline (`deadline_ms`)",
-                f"{DEADLINE_MS_DEFAULT // 1_000} s",
-                "the transaction aborts",
-            ),
             (
                 "longest deadline or `wait_ms`",
                 f"{DEADLINE_MS_MAX // 3_600_000} h",
