@@ -12,7 +12,7 @@ import zlib
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 
 import msgspec
 
@@ -30,6 +30,7 @@ from raytx.orchestrator.errors import DefiniteError
 
 # The values of one row, in the order of its table's columns
 Columns = tuple[Any, ...]
+Rows = list[Columns]
 LOG_KIND: Final = "log"
 LEDGER_COLUMNS: Final = (
     "txn, step, operation, state, fingerprint, request, result, code, message, attempts, "
@@ -38,9 +39,18 @@ LEDGER_COLUMNS: Final = (
 LOCK_COLUMNS: Final = "txn, step, execution, position, data, crc"
 FLOW_RECORD_COLUMNS: Final = "txn, sequence, kind"
 SLEEPER_COLUMNS: Final = "txn, partition, saga, version, stage, sequence, wake_ms"
+_BEGUN: Final = (
+    "txn, key, saga, version, business_key, partition, began_ms, deadline_ms, begun_sequence"
+)
+_RESOLUTION: Final = "txn, step, sequence, awaited"
+_OWNER: Final = "partition, shard, epoch, incarnation"
+_SHARD: Final = "shard, run, incarnation, takes, last_sequence"
+_STEP: Final = "txn, step"
+_DECIDED: Final = "state, decided_sequence, decided_ms, attempts"
+_ABORTED: Final = f"{_DECIDED}, code, message, service, step"
 # The tables that stores of earlier releases lack
 ADDED_TABLES: Final = {
-    "resolutions": "txn, step, sequence, awaited",
+    "resolutions": _RESOLUTION,
     "locks": LOCK_COLUMNS,
     "flow_records": FLOW_RECORD_COLUMNS,
     "sleepers": SLEEPER_COLUMNS,
@@ -181,26 +191,50 @@ class Tables(ABC):
         return ""
 
 
-class ServiceChanges(msgspec.Struct):
-    """The rows of one write transaction of a service; no key appears twice in a list.
+class Write(NamedTuple):
+    """How a list of changes is written; each SQL engine turns this into its own statement.
 
-    - `new`, `replaced`: ledger rows, as `LEDGER_COLUMNS`
-    - `finished`: (state, attempts, finished_ms, crc, txn, step) of stored ledger rows
-    - `values`, `deleted`: (key, value, crc) and (key,) of the state
-    - `epochs`, `meta`: (partition, epoch) and (name, value)
-    - `unlocked`: (txn, step) of lock rows to delete, if they exist
-    - `locked`: results of `lock_row`; each replaces its step's row, after the deletions
+    `verb` is "insert", "add" (unless the row exists), "upsert", "update" or "delete". `columns`
+    names the values of each row, and `key` those of them that identify a stored row.
     """
 
-    new: list[Columns] = []
-    replaced: list[Columns] = []
-    finished: list[Columns] = []
-    values: list[Columns] = []
-    deleted: list[Columns] = []
-    epochs: list[Columns] = []
-    meta: list[Columns] = []
-    unlocked: list[Columns] = []
-    locked: list[Columns] = []
+    verb: str
+    table: str
+    columns: str
+    key: str = ""
+
+    @property
+    def changed(self) -> list[str]:
+        return [one for one in self.columns.split(", ") if one not in self.key.split(", ")]
+
+
+def writes_of(changes: type[ServiceChanges | LogChanges]) -> dict[str, Write]:
+    """The `Write` of each list, in the order in which the lists are written."""
+    hints = get_type_hints(changes, include_extras=True)
+    return {name: hint.__metadata__[0] for name, hint in hints.items()}
+
+
+def _update(table: str, changed: str, key: str = "txn") -> Write:
+    return Write("update", table, f"{changed}, {key}", key)
+
+
+def _delete(table: str, key: str) -> Write:
+    return Write("delete", table, key, key)
+
+
+class ServiceChanges(msgspec.Struct):
+    """The rows of one write transaction of a service; no key appears twice in a list."""
+
+    new: Annotated[Rows, Write("insert", "ledger", LEDGER_COLUMNS)] = []
+    replaced: Annotated[Rows, Write("upsert", "ledger", LEDGER_COLUMNS, _STEP)] = []
+    finished: Annotated[Rows, _update("ledger", "state, attempts, finished_ms, crc", _STEP)] = []
+    values: Annotated[Rows, Write("upsert", "state", "key, value, crc", "key")] = []
+    deleted: Annotated[Rows, _delete("state", "key")] = []
+    epochs: Annotated[Rows, Write("upsert", "epochs", "partition, epoch", "partition")] = []
+    meta: Annotated[Rows, Write("upsert", "meta", "name, value", "name")] = []
+    unlocked: Annotated[Rows, _delete("locks", _STEP)] = []
+    # Results of `lock_row`
+    locked: Annotated[Rows, Write("upsert", "locks", LOCK_COLUMNS, _STEP)] = []
 
 
 class ServiceTables(Tables):
@@ -260,59 +294,38 @@ class ServiceTables(Tables):
 
 
 class LogChanges(msgspec.Struct):
-    """The rows of one write transaction of the log, in order; no key appears twice in a list.
+    """The rows of one write transaction of the log, in order; no key appears twice in a list."""
 
-    Attributes:
-        records: (sequence, crc, data, txn).
-        begun: (txn, key, saga, version, business_key, partition, began_ms, deadline_ms, sequence).
-        keys: (digest, sequence of the Begun record, txn).
-        committed: (state, sequence, decided_ms, attempts, txn).
-        aborted: (state, sequence, decided_ms, attempts, code, message, service, step, txn).
-        parked: (number of parked steps, txn).
-        flow_records: (txn, sequence, kind) of Staged, Woken and Signalled records.
-        woken: (txn,) of sleepers that are removed.
-        slept: new sleepers, as `SLEEPER_COLUMNS`.
-        due: (wake_ms, txn) of sleepers.
-        flow_states: (ASLEEP or 0, deadline_ms, txn) of the flows in `woken` and `slept`.
-        ended: (state, sequence, ended_ms, txn).
-        recovered: (recoveries, taken_sequence, txn).
-        parkings: (txn, sequence) of Parked, Resolved and Act records.
-        resolutions: (txn, step, sequence, awaited), new or replacing a stored one.
-        settled: (txn, step) of resolutions with which the ledger agrees now.
-        acts: (number, txn, at_ms, crc, data).
-        facets: (term, bucket) of the time index; it may have them already.
-        paused: (saga, service, data).
-        resumed: (saga, service).
-        owners: (partition, shard, epoch, incarnation).
-        shards: (shard, run, incarnation, takes, last_sequence).
-        stores: (name, uuid, sequence) of services.
-        meta: (name, value).
-    """
-
-    records: list[Columns] = []
-    begun: list[Columns] = []
-    keys: list[Columns] = []
-    committed: list[Columns] = []
-    aborted: list[Columns] = []
-    parked: list[Columns] = []
-    flow_records: list[Columns] = []
-    woken: list[Columns] = []
-    slept: list[Columns] = []
-    due: list[Columns] = []
-    flow_states: list[Columns] = []
-    ended: list[Columns] = []
-    recovered: list[Columns] = []
-    parkings: list[Columns] = []
-    resolutions: list[Columns] = []
-    settled: list[Columns] = []
-    acts: list[Columns] = []
-    facets: list[Columns] = []
-    paused: list[Columns] = []
-    resumed: list[Columns] = []
-    owners: list[Columns] = []
-    shards: list[Columns] = []
-    stores: list[Columns] = []
-    meta: list[Columns] = []
+    records: Annotated[Rows, Write("insert", "records", "sequence, crc, data, txn")] = []
+    begun: Annotated[Rows, Write("insert", "transactions", _BEGUN)] = []
+    keys: Annotated[Rows, Write("insert", "keys", "digest, begun_sequence, txn")] = []
+    # A commit changes no indexed column, so that only the table is written
+    committed: Annotated[Rows, _update("transactions", _DECIDED)] = []
+    aborted: Annotated[Rows, _update("transactions", _ABORTED)] = []
+    # The number of parked steps
+    parked: Annotated[Rows, _update("transactions", "parked")] = []
+    flow_records: Annotated[Rows, Write("insert", "flow_records", FLOW_RECORD_COLUMNS)] = []
+    woken: Annotated[Rows, _delete("sleepers", "txn")] = []
+    slept: Annotated[Rows, Write("insert", "sleepers", SLEEPER_COLUMNS)] = []
+    due: Annotated[Rows, _update("sleepers", "wake_ms")] = []
+    # Of the flows in `woken` and `slept`; `ended_sequence` is 0 or `ASLEEP`
+    flow_states: Annotated[Rows, _update("transactions", "ended_sequence, deadline_ms")] = []
+    ended: Annotated[Rows, _update("transactions", "state, ended_sequence, ended_ms")] = []
+    recovered: Annotated[Rows, _update("transactions", "recoveries, taken_sequence")] = []
+    # Locates Parked, Resolved and Act records
+    parkings: Annotated[Rows, Write("insert", "parkings", "txn, sequence")] = []
+    resolutions: Annotated[Rows, Write("upsert", "resolutions", _RESOLUTION, _STEP)] = []
+    # Resolutions with which the ledger now agrees
+    settled: Annotated[Rows, _delete("resolutions", _STEP)] = []
+    acts: Annotated[Rows, Write("insert", "acts", "number, txn, at_ms, crc, data")] = []
+    # See `TimeIndex`
+    facets: Annotated[Rows, Write("add", "facets", "facet, stretch")] = []
+    paused: Annotated[Rows, Write("insert", "pauses", "saga, service, data")] = []
+    resumed: Annotated[Rows, _delete("pauses", "saga, service")] = []
+    owners: Annotated[Rows, Write("upsert", "partitions", _OWNER, "partition")] = []
+    shards: Annotated[Rows, Write("upsert", "shards", _SHARD, "shard")] = []
+    stores: Annotated[Rows, Write("upsert", "stores", "name, uuid, sequence", "name")] = []
+    meta: Annotated[Rows, Write("upsert", "meta", "name, value", "name")] = []
 
 
 class Owner(NamedTuple):
@@ -335,7 +348,7 @@ class ShardProgress(NamedTuple):
     last_sequence: int
 
 
-class OpenTransaction:
+class OpenTransaction(msgspec.Struct, eq=False):
     """The log's in-memory state of a transaction that has not ended.
 
     `parked` and `resolved` hold records by step; a resolution stays until its ledger agrees.
@@ -343,27 +356,15 @@ class OpenTransaction:
     log's last record at the latest takeover. `stages` and `has_slept` describe a flow.
     """
 
-    __slots__ = (
-        "decided",
-        "has_slept",
-        "last_sequence",
-        "parked",
-        "partition",
-        "recoveries",
-        "resolved",
-        "stages",
-        "taken_sequence",
-    )
-
-    def __init__(self, partition: int, last_sequence: int) -> None:
-        self.partition = partition
-        self.last_sequence = last_sequence
-        self.decided: Decided | None = None
-        self.parked: dict[str, Parked] = {}
-        self.resolved: dict[str, Resolved] | None = None
-        self.recoveries = 0
-        self.taken_sequence = self.stages = 0
-        self.has_slept = False
+    partition: int
+    last_sequence: int
+    decided: Decided | None = None
+    parked: dict[str, Parked] = {}
+    resolved: dict[str, Resolved] | None = None
+    recoveries: int = 0
+    taken_sequence: int = 0
+    stages: int = 0
+    has_slept: bool = False
 
     @classmethod
     def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:

@@ -2,9 +2,6 @@
 
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
-from collections.abc import Mapping
-from typing import ClassVar
-
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, digest_of_key, other_sequences
 from raytx.orchestrator.storage.postgres.connection import Connection, array
 from raytx.orchestrator.storage.postgres.days import (
@@ -18,54 +15,17 @@ from raytx.orchestrator.storage.postgres.days import (
 )
 from raytx.orchestrator.storage.postgres.histories import last_loss
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
-from raytx.orchestrator.storage.postgres.tables import (
-    PostgresTables,
-    Statement,
-    delete,
-    insert,
-    update,
-    upsert,
-)
+from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, UNSETTLED, SqlLogTables
-from raytx.orchestrator.storage.tables import CUTS, FLOW_RECORD_COLUMNS, SLEEPER_COLUMNS, LogChanges
+from raytx.orchestrator.storage.tables import CUTS, LogChanges
 
 CUTS_MAX = 1_000
-_DECIDED = "state, decided_sequence, decided_ms, attempts"
 _SLEEPERS = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
 _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 
 
 class PostgresLogTables(PostgresTables, SqlLogTables):
-    _STATEMENTS: ClassVar[Mapping[str, Statement]] = {
-        "records": insert("records", "sequence, crc, data, txn"),
-        "begun": insert(
-            "transactions",
-            "txn, key, saga, version, business_key, partition, began_ms, deadline_ms, "
-            "begun_sequence",
-        ),
-        "keys": insert("keys", "digest, begun_sequence, txn"),
-        "committed": update("transactions", _DECIDED, "txn"),
-        "aborted": update("transactions", f"{_DECIDED}, code, message, service, step", "txn"),
-        "parked": update("transactions", "parked", "txn"),
-        "flow_records": insert("flow_records", FLOW_RECORD_COLUMNS),
-        "woken": delete("sleepers", "txn"),
-        "slept": insert("sleepers", SLEEPER_COLUMNS),
-        "due": update("sleepers", "wake_ms", "txn"),
-        "flow_states": update("transactions", "ended_sequence, deadline_ms", "txn"),
-        "ended": update("transactions", "state, ended_sequence, ended_ms", "txn"),
-        "recovered": update("transactions", "recoveries, taken_sequence", "txn"),
-        "parkings": insert("parkings", "txn, sequence"),
-        "resolutions": upsert("resolutions", "txn, step", "sequence, awaited"),
-        "settled": delete("resolutions", "txn, step"),
-        "acts": insert("acts", "number, txn, at_ms, crc, data"),
-        "facets": insert("facets", "facet, stretch", "ON CONFLICT DO NOTHING"),
-        "paused": insert("pauses", "saga, service, data"),
-        "resumed": delete("pauses", "saga, service"),
-        "owners": upsert("partitions", "partition", "shard, epoch, incarnation"),
-        "shards": upsert("shards", "shard", "run, incarnation, takes, last_sequence"),
-        "stores": upsert("stores", "name", "uuid, sequence"),
-        "meta": upsert("meta", "name", "value"),
-    }
+    _STATEMENTS = statements_of(LogChanges)
 
     def commit(self) -> None:
         cuts = self.meta(CUTS, [(0, 0)])

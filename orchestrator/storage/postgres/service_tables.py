@@ -2,28 +2,14 @@
 
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import ClassVar
+from collections.abc import Collection, Sequence
 
 from raytx.orchestrator.storage.postgres.connection import Connection
 from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
 from raytx.orchestrator.storage.postgres.schema import write_meta
-from raytx.orchestrator.storage.postgres.tables import (
-    PostgresTables,
-    Statement,
-    delete,
-    insert,
-    update,
-    upsert,
-)
+from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import SqlServiceTables
-from raytx.orchestrator.storage.tables import (
-    LEDGER_COLUMNS,
-    OPEN_STATES,
-    PURGED,
-    Columns,
-    ServiceChanges,
-)
+from raytx.orchestrator.storage.tables import OPEN_STATES, PURGED, Columns, ServiceChanges
 
 # Expired days are examined again when the watermark has risen by this much
 PURGE_EVERY_MS = 10_000
@@ -32,17 +18,7 @@ PURGE_EVERY_MS = 10_000
 class PostgresServiceTables(PostgresTables, SqlServiceTables):
     # An entry of an index has at most 2,700 bytes, and a character up to four
     key_length_max = 600
-    _STATEMENTS: ClassVar[Mapping[str, Statement]] = {
-        "new": insert("ledger", LEDGER_COLUMNS),
-        "finished": update("ledger", "state, attempts, finished_ms, crc", "txn, step"),
-        "replaced": upsert("ledger", "txn, step", LEDGER_COLUMNS.removeprefix("txn, step, ")),
-        "values": upsert("state", "key", "value, crc"),
-        "deleted": delete("state", "key"),
-        "unlocked": delete("locks", "txn, step"),
-        "locked": upsert("locks", "txn, step", "execution, position, data, crc"),
-        "epochs": upsert("epochs", "partition", "epoch"),
-        "meta": upsert("meta", "name", "value"),
-    }
+    _STATEMENTS = statements_of(ServiceChanges)
     _watermark_ms = _purged_ms = 0
     _exempt: Collection[str] = ()
 

@@ -60,7 +60,9 @@ from raytx.orchestrator.storage.tables import (
     StoreUnavailableError,
     SupersededError,
     Tables,
+    Write,
     type_of,
+    writes_of,
 )
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -349,26 +351,24 @@ class Statement(NamedTuple):
     text: str
 
 
-def insert(table: str, columns: str, on_conflict: str = "") -> Statement:
-    text = f"INSERT INTO {{p}}{table} ({columns}) SELECT * FROM {{rows}} {on_conflict}"
-    return Statement(columns.split(", "), text)
+def statements_of(changes: type[LogChanges | ServiceChanges]) -> Mapping[str, Statement]:
+    writes = writes_of(changes).items()
+    return {name: Statement(one.columns.split(", "), _text_of(one)) for name, one in writes}
 
 
-def upsert(table: str, key: str, others: str) -> Statement:
-    changes = ", ".join(f"{one} = excluded.{one}" for one in others.split(", "))
-    return insert(table, f"{key}, {others}", f"ON CONFLICT ({key}) DO UPDATE SET {changes}")
-
-
-def update(table: str, changed: str, key: str) -> Statement:
-    changes = ", ".join(f"{one} = c.{one}" for one in changed.split(", "))
-    text = f"UPDATE {{p}}{table} t SET {changes} FROM {{rows}} WHERE {_same(key)}"
-    return Statement(f"{changed}, {key}".split(", "), text)
-
-
-def delete(table: str, key: str) -> Statement:
-    return Statement(
-        key.split(", "), f"DELETE FROM {{p}}{table} t USING {{rows}} WHERE {_same(key)}"
-    )
+def _text_of(write: Write) -> str:
+    table = f"{{p}}{write.table}"
+    insert = f"INSERT INTO {table} ({write.columns}) SELECT * FROM {{rows}}"
+    source = "excluded" if write.verb == "upsert" else "c"
+    changes = ", ".join(f"{one} = {source}.{one}" for one in write.changed)
+    same = " AND ".join(f"t.{one} = c.{one}" for one in write.key.split(", "))
+    return {
+        "insert": insert,
+        "add": f"{insert} ON CONFLICT DO NOTHING",
+        "upsert": f"{insert} ON CONFLICT ({write.key}) DO UPDATE SET {changes}",
+        "update": f"UPDATE {table} t SET {changes} FROM {{rows}} WHERE {same}",
+        "delete": f"DELETE FROM {table} t USING {{rows}} WHERE {same}",
+    }[write.verb]
 
 
 class TurnFunction:
@@ -405,7 +405,3 @@ class TurnFunction:
             rows = getattr(changes, name)
             found += map(array, types, zip(*rows, strict=True)) if rows else [None] * len(types)
         return found
-
-
-def _same(key: str) -> str:
-    return " AND ".join(f"t.{one} = c.{one}" for one in key.split(", "))

@@ -194,7 +194,7 @@ class OwnedDatabase:
         reserved_bytes: int = RESERVED_BYTES,
         migrations: tuple[Migration, ...] = (),
     ) -> None:
-        self.path, self._files, self._migrations = path, files, migrations
+        self.path, self.files, self._migrations = path, files, migrations
         self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
         with contextlib.ExitStack() as undo:
             self._lock = _acquire_lock(path, files)
@@ -258,7 +258,7 @@ class OwnedDatabase:
         Reserving is tried once a second; `now_ms` may come from any clock.
         """
         if self._reserved.is_due(now_ms) and self._checkpoint() and self._reserved.refill():
-            self.wal.limit(self._files.wal_pages)
+            self.wal.limit(self.files.wal_pages)
         return self._reserved.held
 
     def make_room(self, error: BaseException) -> bool:
@@ -267,10 +267,10 @@ class OwnedDatabase:
         Returns whether the failed work can be retried, in which case it must not begin anything
         new.
         """
-        name_cause(self._files, self.path, error)
+        name_cause(self.files, self.path, error)
         if not is_full(error) or not self._reserved.release(error):
             return False
-        self.wal.limit(min(WAL_PAGES_FULL, self._files.wal_pages))
+        self.wal.limit(min(WAL_PAGES_FULL, self.files.wal_pages))
         return True
 
     def meta(self, name: str, default: Any = None) -> Any:
@@ -336,7 +336,7 @@ class OwnedDatabase:
         Machines do not share the index of the write-ahead log, so the second one may read old
         pages.
         """
-        kind = self._files.network(self.path)
+        kind = self.files.network(self.path)
         if not kind:
             return
         here = this_machine()
@@ -358,7 +358,7 @@ class OwnedDatabase:
         try:
             self.wal.checkpoint()
             held = self.wal.held_bytes
-            if held and held > self._files.free_bytes(self.path):
+            if held and held > self.files.free_bytes(self.path):
                 self.make_room(
                     OSError(
                         errno.ENOSPC,
@@ -384,7 +384,7 @@ class OwnedDatabase:
 
     def _disconnect(self) -> None:
         if self._failed:
-            self._files.abandon(self.connection, self.path)
+            self.files.abandon(self.connection, self.path)
         else:
             self.connection.close()
 
@@ -397,7 +397,7 @@ class OwnedDatabase:
         """
         try:
             self._mark.sync()
-            self._files.sync_directory(self.path.parent)
+            self.files.sync_directory(self.path.parent)
         except OSError as error:
             if is_full(error):
                 error.errno = errno.EIO
@@ -410,10 +410,10 @@ class OwnedDatabase:
         A failed write alone loses nothing. Where the disk accepts other writes again, the next
         owner continues with the file, unless the file has accepted no commit at all.
         """
-        known = name_cause(self._files, self.path, error)
+        known = name_cause(self.files, self.path, error)
         if is_io_error(error) and (known or not self._committed):
             self._failed = True
-            note_failure(self._files, self.path, error)
+            note_failure(self.files, self.path, error)
 
 
 def _lock_path(path: Path) -> Path:

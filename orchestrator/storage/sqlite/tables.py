@@ -1,5 +1,7 @@
 """The port on SQLite: how the owners of the log and of a service write and purge their tables."""
 
+# ruff: noqa: S608 - statements are made of constants
+
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -23,17 +25,10 @@ from raytx.orchestrator.storage.log_rows import (
 )
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables, SqlServiceTables
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, refuse_damaged, refused
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
-from raytx.orchestrator.storage.sqlite.disk_failure import (
-    RESERVED_BYTES,
-    is_full,
-    lacks_index,
-    name_cause,
-)
+from raytx.orchestrator.storage.sqlite.disk_failure import is_full, lacks_index, name_cause
 from raytx.orchestrator.storage.sqlite.migrations import Migration
 from raytx.orchestrator.storage.sqlite.schema import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.storage.tables import (
-    LEDGER_COLUMNS,
     LOG_KIND,
     OPEN_STATES,
     PURGED,
@@ -47,25 +42,44 @@ from raytx.orchestrator.storage.tables import (
     StoreFullError,
     SupersededError,
     Tables,
+    Write,
     service_kind,
+    writes_of,
 )
 from raytx.orchestrator.telemetry.metrics import database_bytes
 
 _SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 # Numbers of values in a statement: with few different ones, prepared statements are used again.
 _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1))
-# Rows in one INSERT. With OR FAIL, SQLite keeps no journal to undo that statement alone.
 _ROWS_AT_ONCE = 32
-_DECIDE = "UPDATE transactions SET state = ?, decided_sequence = ?, decided_ms = ?, attempts = ?"
+# With FAIL, SQLite keeps no journal to undo one statement alone
+_ON_CONFLICT: Final = {"insert": "FAIL", "add": "IGNORE", "upsert": "REPLACE"}
 # Rows purged per batch, few enough not to delay it
 PURGE_ROWS_MAX = 256
-_ROW = f"INTO ledger ({LEDGER_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _PURGEABLE = (
     "SELECT txn, step, state FROM ledger WHERE (txn, step) > (?, ?) AND txn < ? "
     "ORDER BY txn, step LIMIT ?"
 )
 _START: Final[tuple[str, str]] = ("", "")
 _END: Final[tuple[str, str]] = (AFTER_HEX, "")
+
+
+def _statements_of(changes: type[LogChanges | ServiceChanges]) -> Mapping[str, str]:
+    return {name: _statement(write) for name, write in writes_of(changes).items()}
+
+
+def _statement(write: Write) -> str:
+    if write.verb in _ON_CONFLICT:
+        # Only PostgreSQL, which partitions these two tables by it, stores their transaction
+        columns = write.columns.removesuffix(", txn" if write.table in ("records", "keys") else "")
+        marks = ", ".join("?" for _ in columns.split(", "))
+        verb = f"INSERT OR {_ON_CONFLICT[write.verb]}"
+        return f"{verb} INTO {write.table} ({columns}) VALUES ({marks})"
+    where = " AND ".join(f"{one} = ?" for one in write.key.split(", "))
+    if write.verb == "delete":
+        return f"DELETE FROM {write.table} WHERE {where}"
+    changes = ", ".join(f"{one} = ?" for one in write.changed)
+    return f"UPDATE {write.table} SET {changes} WHERE {where}"
 
 
 class SqliteSql(Sql):
@@ -97,33 +111,16 @@ class SqliteTables(Tables):
     # The statement for each list of changes
     _STATEMENTS: ClassVar[Mapping[str, str]]
 
-    def __init__(
-        self,
-        path: Path,
-        kind: str,
-        run: str,
-        *,
-        expected_uuid: str = "",
-        files: Files = REAL_FILES,
-        reserved_bytes: int = RESERVED_BYTES,
-    ) -> None:
-        self.name, self._path, self._files = str(path), path, files
+    def __init__(self, path: Path, kind: str, run: str, **options: Any) -> None:
+        self.name, self._path = str(path), path
         try:
-            self.database = database = OwnedDatabase(
-                path,
-                kind,
-                run,
-                expected_uuid=expected_uuid,
-                files=files,
-                reserved_bytes=reserved_bytes,
-                migrations=self._MIGRATIONS,
-            )
+            database = OwnedDatabase(path, kind, run, migrations=self._MIGRATIONS, **options)
         except (sqlite3.Error, OSError) as error:
             raise (
                 StoreFullError(str(error)) if lacks_index(error) else store_error(error)
             ) from error
+        self.database, self.commit_ms = database, database.commit_ms
         self.uuid, self.epoch, self.restarts = database.uuid, database.epoch, database.restarts
-        self.commit_ms = database.commit_ms
         self._lists_of = attrgetter(*self._STATEMENTS)
         self.sql: Sql = SqliteSql(database.connection)
 
@@ -181,7 +178,7 @@ class SqliteTables(Tables):
         """Fill a new database with the content of another store of its kind."""
         for table, rows in chunks_of(kind, snapshot):
             marks = ", ".join("?" * len(rows[0]))
-            self._commit_rows(f"INSERT INTO {table.name} ({table.columns}) VALUES ({marks})", rows)  # noqa: S608 - constants
+            self._commit_rows(f"INSERT INTO {table.name} ({table.columns}) VALUES ({marks})", rows)
         self._commit_rows(_SET_META, list(meta_of(snapshot).items()))
 
     def _commit_rows(self, statement: str, rows: Sequence[Columns]) -> None:
@@ -209,7 +206,7 @@ class SqliteTables(Tables):
             raise self._failure(error) from error
 
     def _failure(self, error: Exception) -> StoreError:
-        name_cause(self._files, self._path, error)
+        name_cause(self.database.files, self._path, error)
         return store_error(error)
 
     @contextmanager
@@ -227,35 +224,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
     _MIGRATIONS = LOG_MIGRATIONS
     # SQLite prefers to read all transactions, which are in order, to sorting the few open ones.
     _OPEN_HINT = "INDEXED BY transactions_open"
-    _STATEMENTS: ClassVar[Mapping[str, str]] = {
-        "records": "INSERT OR FAIL INTO records VALUES (?, ?, ?)",
-        "begun": "INSERT OR FAIL INTO transactions (txn, key, saga, version, business_key, "
-        "partition, began_ms, deadline_ms, begun_sequence) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        "keys": "INSERT OR FAIL INTO keys VALUES (?, ?)",
-        # A commit changes no indexed column, so that only the table is written.
-        "committed": f"{_DECIDE} WHERE txn = ?",
-        "aborted": f"{_DECIDE}, code = ?, message = ?, service = ?, step = ? WHERE txn = ?",
-        "parked": "UPDATE transactions SET parked = ? WHERE txn = ?",
-        "flow_records": "INSERT OR FAIL INTO flow_records VALUES (?, ?, ?)",
-        "woken": "DELETE FROM sleepers WHERE txn = ?",
-        "slept": "INSERT OR FAIL INTO sleepers VALUES (?, ?, ?, ?, ?, ?, ?)",
-        "due": "UPDATE sleepers SET wake_ms = ? WHERE txn = ?",
-        "flow_states": "UPDATE transactions SET ended_sequence = ?, deadline_ms = ? WHERE txn = ?",
-        "ended": "UPDATE transactions SET state = ?, ended_sequence = ?, ended_ms = ? "
-        "WHERE txn = ?",
-        "recovered": "UPDATE transactions SET recoveries = ?, taken_sequence = ? WHERE txn = ?",
-        "parkings": "INSERT INTO parkings VALUES (?, ?)",
-        "resolutions": "INSERT OR REPLACE INTO resolutions VALUES (?, ?, ?, ?)",
-        "settled": "DELETE FROM resolutions WHERE txn = ? AND step = ?",
-        "acts": "INSERT INTO acts VALUES (?, ?, ?, ?, ?)",
-        "facets": "INSERT OR IGNORE INTO facets VALUES (?, ?)",
-        "paused": "INSERT INTO pauses VALUES (?, ?, ?)",
-        "resumed": "DELETE FROM pauses WHERE saga = ? AND service = ?",
-        "owners": "INSERT OR REPLACE INTO partitions VALUES (?, ?, ?, ?)",
-        "shards": "INSERT OR REPLACE INTO shards VALUES (?, ?, ?, ?, ?)",
-        "stores": "INSERT OR REPLACE INTO stores VALUES (?, ?, ?)",
-        "meta": _SET_META,
-    }
+    _STATEMENTS = _statements_of(LogChanges)
 
     def __init__(self, path: Path, run: str, **options: Any) -> None:
         super().__init__(path, LOG_KIND, run, **options)
@@ -269,7 +238,6 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
             return super().recover()
 
     def write(self, changes: LogChanges) -> None:
-        # These two tables have no column for the transaction
         records, keys = [row[:3] for row in changes.records], [row[:2] for row in changes.keys]
         self._write(replace(changes, records=records, keys=keys))
 
@@ -299,11 +267,9 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         passed = [txn for txn, _, begun_sequence, *_ in rows if begun_sequence < base]
         kept += [(sequence,) for sequence in other_sequences(self.sql, passed) if sequence < base]
         self._execute("DELETE FROM records WHERE sequence = ?", kept)
-        self._execute("DELETE FROM transactions WHERE txn = ?", forgotten)
+        for table in ("transactions", "parkings", "flow_records", "resolutions"):
+            self._execute(f"DELETE FROM {table} WHERE txn = ?", forgotten)
         self._forget_buckets([txn for txn, *_ in rows])
-        self._execute("DELETE FROM parkings WHERE txn = ?", forgotten)
-        self._execute("DELETE FROM flow_records WHERE txn = ?", forgotten)
-        self._execute("DELETE FROM resolutions WHERE txn = ?", forgotten)
         self._execute(
             "DELETE FROM keys WHERE digest = ?", [(digest_of_key(key),) for _, key, *_ in rows]
         )
@@ -338,12 +304,8 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
             (base, max(min(limit, expiring[0][0] - base), 0) if expiring else limit),
         )
         of = {sequence: decode_record(data).record.transaction for sequence, data in rows}
-        known = {
-            row[0]
-            for row in self.sql.rows_in(
-                "SELECT txn FROM transactions WHERE txn IN", list(dict.fromkeys(of.values()))
-            )
-        }
+        query = "SELECT txn FROM transactions WHERE txn IN"
+        known = {txn for (txn,) in self.sql.rows_in(query, list({*of.values()}))}
         self._execute(
             "DELETE FROM records WHERE sequence = ?",
             [(sequence,) for sequence, txn in of.items() if txn not in known],
@@ -353,18 +315,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
 
 class SqliteServiceTables(SqliteTables, SqlServiceTables):
     _MIGRATIONS = STORE_MIGRATIONS
-    _STATEMENTS: ClassVar[Mapping[str, str]] = {
-        "new": f"INSERT OR FAIL {_ROW}",
-        "finished": "UPDATE ledger SET state = ?, attempts = ?, finished_ms = ?, crc = ? "
-        "WHERE txn = ? AND step = ?",
-        "replaced": f"INSERT OR REPLACE {_ROW}",
-        "values": "INSERT OR REPLACE INTO state VALUES (?, ?, ?)",
-        "deleted": "DELETE FROM state WHERE key = ?",
-        "unlocked": "DELETE FROM locks WHERE txn = ? AND step = ?",
-        "locked": "INSERT OR REPLACE INTO locks VALUES (?, ?, ?, ?, ?, ?)",
-        "epochs": "INSERT OR REPLACE INTO epochs VALUES (?, ?)",
-        "meta": _SET_META,
-    }
+    _STATEMENTS = _statements_of(ServiceChanges)
 
     def __init__(self, path: Path, service: str, run: str, **options: Any) -> None:
         super().__init__(path, service_kind(service), run, **options)
