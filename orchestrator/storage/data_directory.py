@@ -17,13 +17,9 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.sqlite.database import refused
 from raytx.orchestrator.storage.sqlite.file_system import check_directory
-from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, check_readable
-from raytx.orchestrator.storage.sqlite.readers import (
-    SqliteLogSnapshot,
-    SqliteServiceSnapshot,
-    SqliteSnapshot,
-)
-from raytx.orchestrator.storage.sqlite.schema import LOG_MIGRATIONS, create_log, create_store
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
 
@@ -50,8 +46,7 @@ class DataDirectory(Place):
         write_durably(self._manifest_path, manifest)
 
     def has_service(self, name: str) -> bool:
-        manifest = self.manifest()
-        return manifest is None or name in manifest.services or self.service_path(name).exists()
+        return super().has_service(name) or self.service_path(name).exists()
 
     def create_stores(
         self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
@@ -84,8 +79,8 @@ class DataDirectory(Place):
     def read_log(self) -> SqliteLogSnapshot:
         return SqliteLogSnapshot(self.log_path)
 
-    def read_log_of_any_release(self) -> SqliteSnapshot:
-        return _UnmigratedLog(self.log_path)
+    def read_log_of_any_release(self) -> SqliteLogSnapshot:
+        return SqliteLogSnapshot(self.log_path, oldest=FIRST_SCHEMA)
 
     def read_service(self, name: str) -> SqliteServiceSnapshot:
         return SqliteServiceSnapshot(self.service_path(name))
@@ -145,14 +140,3 @@ class DataDirectory(Place):
                 path, f"it is another database ({uuid}) than the one created here ({known})"
             )
         return uuid
-
-
-class _UnmigratedLog(SqliteSnapshot):
-    """A snapshot of the log's database in any schema up to this program's."""
-
-    def _check(self) -> None:
-        check_readable(self.connection, self._path, LOG_MIGRATIONS, oldest=FIRST_SCHEMA)
-        if self.meta["schema"] == FIRST_SCHEMA:
-            # Operators could not resolve steps yet. A temporary table leaves the file unchanged.
-            self.rows("PRAGMA query_only = OFF")
-            self.rows("CREATE TEMP TABLE resolutions (txn, step, sequence, awaited)")

@@ -4,6 +4,8 @@ The table `records` holds every fact of the log, and the other tables index it. 
 `acts`: it holds operator actions, numbered without gaps, and outlives their transactions.
 """
 
+# ruff: noqa: S608 - queries are made of constants
+
 import hashlib
 import zlib
 from collections import Counter
@@ -12,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.core.messages import FlowWait, Wire
+from raytx.orchestrator.core.messages import Wire
 from raytx.orchestrator.core.records import (
     RECORD_SCHEMA,
     WAKE_CANCELLED,
@@ -47,12 +49,10 @@ _KEY_HASH = hashlib.blake2b(digest_size=16)
 _BEGUN_AND_DECIDED = """
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
 LEFT JOIN records d ON d.sequence = t.decided_sequence WHERE t.txn IN"""
-_FLOW_RECORDS = "FROM flow_records f JOIN records r USING (sequence) WHERE f.txn IN"
-_STORED = f"""
-SELECT t.txn, t.state, t.ended_ms, t.parked, t.recoveries, b.data, d.data {_BEGUN_AND_DECIDED}"""
+_STORED = f"SELECT b.data, t.ended_ms, t.state, t.recoveries, d.data {_BEGUN_AND_DECIDED}"
 _SIZES = (
     f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AND_DECIDED}",
-    f"SELECT f.txn, length(r.data) {_FLOW_RECORDS}",
+    "SELECT f.txn, length(data) FROM flow_records f JOIN records USING (sequence) WHERE f.txn IN",
 )
 
 
@@ -107,38 +107,47 @@ def crc_of(sequence: int, data: bytes) -> int:
 
 def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction]:
     """The transactions with these ids that the log knows, in no particular order."""
+    rows = [(_begun(begun), *rest) for begun, *rest in sql.rows_in(_STORED, transactions)]
+    flows = _load_flows(sql, [begun.transaction for begun, *_ in rows if begun.is_flow])
+    unended = [begun.transaction for begun, ended_ms, *_ in rows if not ended_ms]
+    parkings = records_of(sql, "parkings", unended)
+    resolved = records_of(sql, "resolutions", transactions)
     found = []
-    for txn, state, ended_ms, parked, recoveries, begun, decided in sql.rows_in(
-        _STORED, transactions
-    ):
-        found.append(
-            StoredTransaction(
-                _begun(begun),
-                State(state),
-                None if decided is None else as_decided(decided),
-                ended_ms,
-                list(load_parked(sql, txn).values()) if parked else [],
-                recoveries,
-            )
+    for begun, ended_ms, state, recoveries, decided in rows:
+        history = parkings.get(begun.transaction, [])
+        stored = StoredTransaction(
+            begun,
+            State(state),
+            None if decided is None else as_decided(decided),
+            ended_ms,
+            list(_parked_in(history).values()),
+            recoveries,
+            resolved.get(begun.transaction, []),
+            waits_in(history),
+            # A retry unparks it, but in a copy of the data this record is the only sign of the loss
+            any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
+            flows.get(begun.transaction),
         )
-    flows = _load_flows(sql, [one.begun.transaction for one in found if one.begun.is_flow])
-    resolved = load_resolved(sql, transactions)
-    history = _parked_records(sql, [one.begun.transaction for one in found if not one.ended_ms])
-    waits = _waits_in(history)
-    # A retry unparks the step, but in a copy of the data its record is the only sign of the loss
-    held = {one.transaction for one in history if one.code == ErrorCode.FAILOVER}
-    if not (resolved or waits or held or flows):
-        return found
-    return [
-        msgspec.structs.replace(
-            one,
-            resolved=resolved.get(one.begun.transaction, []),
-            waits=waits.get(one.begun.transaction, []),
-            predates_loss=one.begun.transaction in held,
-            flow=flows.get(one.begun.transaction),
-        )
-        for one in found
-    ]
+        found.append(stored)
+    return found
+
+
+def indexed_rows(sql: Sql, index: str, transactions: Sequence[str]) -> list[tuple[int, bytes]]:
+    """Sequence and data of the records that a table lists for these transactions, in order.
+
+    `index` is "parkings", "resolutions", "flow_records" or "sleepers".
+    """
+    query = f"SELECT i.sequence, r.data FROM {index} i JOIN records r USING (sequence)"
+    return sorted(sql.rows_in(f"{query} WHERE i.txn IN", transactions))
+
+
+def records_of(sql: Sql, index: str, transactions: Sequence[str]) -> dict[str, list[Any]]:
+    """The decoded `indexed_rows`, by transaction."""
+    found: dict[str, list[Any]] = {}
+    for _, data in indexed_rows(sql, index, transactions):
+        record = decode_record(data).record
+        found.setdefault(record.transaction, []).append(record)
+    return found
 
 
 def stored_sizes(sql: Sql, transactions: Sequence[str]) -> Counter[str]:
@@ -149,33 +158,17 @@ def stored_sizes(sql: Sql, transactions: Sequence[str]) -> Counter[str]:
     return sizes
 
 
-def _load_flows(sql: Sql, transactions: Sequence[str]) -> dict[str, FlowRecords]:
-    if not transactions:
-        return {}
-    records: dict[str, list[Any]] = {txn: [] for txn in transactions}
-    for _, data in flow_rows(sql, transactions):
-        record = decode_record(data).record
-        records[record.transaction].append(record)
-    query = "SELECT txn, wake_ms FROM sleepers WHERE txn IN"
-    wakes: dict[str, int] = dict(sql.rows_in(query, transactions))
-    return {txn: FlowRecords(wake_ms=wakes.get(txn)).extended(records[txn]) for txn in records}
-
-
-def flow_rows(sql: Sql, transactions: Sequence[str]) -> list[tuple[int, bytes]]:
-    """Sequence and data of the Staged, Woken and Signalled records of these flows, in order."""
-    return sorted(sql.rows_in(f"SELECT f.sequence, r.data {_FLOW_RECORDS}", transactions))
+def _load_flows(sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
+    records = records_of(sql, "flow_records", flows)
+    wakes = dict(sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", flows))
+    return {
+        txn: FlowRecords(wake_ms=wakes.get(txn)).extended(records.get(txn, ())) for txn in flows
+    }
 
 
 def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
     queries = ("SELECT sequence FROM parkings", "SELECT sequence FROM flow_records")
     return [row[0] for one in queries for row in sql.rows_in(f"{one} WHERE txn IN", transactions)]
-
-
-def load_wait(sql: Sql, sleeper: str) -> FlowWait | None:
-    query = "SELECT r.data FROM sleepers s JOIN records r USING (sequence) WHERE s.txn = ?"
-    record = decode_record(sql.value(query, (sleeper,))).record
-    assert isinstance(record, Staged)
-    return record.wait
 
 
 def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
@@ -184,7 +177,7 @@ def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
 
 
 def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
-    query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"  # noqa: S608 - constant
+    query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"
     return [txn for (txn,) in sql.rows_in(query, transactions)]
 
 
@@ -200,10 +193,12 @@ def as_decided(data: bytes) -> Decided:
 
 
 def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
+    return _parked_in(records_of(sql, "parkings", [transaction]).get(transaction, []))
+
+
+def _parked_in(history: list[Parked | Resolved | Act]) -> dict[str, Parked]:
     parked: dict[str, Parked] = {}
-    for _, data in parking_rows(sql, transaction):
-        record = decode_record(data).record
-        assert isinstance(record, (Parked, Resolved, Act))
+    for record in history:
         if isinstance(record, Act) or (isinstance(record, Parked) and record.is_wait):
             continue
         parked.pop(record.step, None)
@@ -212,53 +207,14 @@ def load_parked(sql: Sql, transaction: str) -> dict[str, Parked]:
     return parked
 
 
-def load_waits(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Parked]]:
-    return _waits_in(_parked_records(sql, transactions))
-
-
-def _parked_records(sql: Sql, transactions: Sequence[str]) -> list[Parked]:
-    if not transactions:
-        return []
-    rows = sql.rows_in(
-        "SELECT p.sequence, r.data FROM parkings p JOIN records r ON r.sequence = p.sequence "
-        "WHERE p.txn IN",
-        transactions,
-    )
-    records = (decode_record(data).record for _, data in sorted(rows))
-    return [record for record in records if isinstance(record, Parked)]
-
-
-def _waits_in(history: list[Parked]) -> dict[str, list[Parked]]:
-    waits: dict[str, list[Parked]] = {}
+def waits_in(history: list[Parked | Resolved | Act]) -> list[Parked]:
+    """The latest record of each step that waits on `NotYet`."""
+    waits: list[Parked] = []
     for record in history:
-        if record.is_wait:
-            others = [one for one in waits.get(record.transaction, []) if one.step != record.step]
-            waits[record.transaction] = [*others, record] if record.message else others
+        if isinstance(record, Parked) and record.is_wait:
+            others = [one for one in waits if one.step != record.step]
+            waits = [*others, record] if record.message else others
     return waits
-
-
-def parking_rows(sql: Sql, transaction: str) -> list[tuple[int, bytes]]:
-    """Sequence and data of a transaction's Parked, Resolved and Act records, in order."""
-    return sql.rows(
-        "SELECT r.sequence, r.data FROM parkings p JOIN records r ON r.sequence = p.sequence "
-        "WHERE p.txn = ? ORDER BY p.sequence",
-        (transaction,),
-    )
-
-
-def load_resolved(sql: Sql, transactions: Sequence[str]) -> dict[str, list[Resolved]]:
-    """The resolutions that the ledgers have not confirmed yet, by transaction."""
-    found: dict[str, list[Resolved]] = {}
-    rows = sql.rows_in(
-        "SELECT s.sequence, r.data FROM resolutions s JOIN records r ON r.sequence = s.sequence "
-        "WHERE s.txn IN",
-        transactions,
-    )
-    for _, data in sorted(rows):
-        record = decode_record(data).record
-        assert isinstance(record, Resolved)
-        found.setdefault(record.transaction, []).append(record)
-    return found
 
 
 def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:

@@ -21,6 +21,7 @@ from raytx.orchestrator.storage.processes import ProcessId, boot_id, end_process
 
 ACQUIRE_S_MAX = 10.0
 _RECORD_BYTES = 512
+_UNRECORDED = "a process that has not recorded itself"
 # A holder that is releasing the lock has this long before it is killed.
 _POLL_S = 0.02
 
@@ -55,11 +56,12 @@ class OwnerLock:
         end_s = time.monotonic() + ACQUIRE_S_MAX
         seen: ProcessId | None = None
         while not try_lock(self._fd):
-            holder = _read_holder(self._fd)
+            holder = read_holder(self._fd)
             if holder == this_process():
                 raise HeldError(f"{path} is held by this very process")
             if time.monotonic() > end_s:
-                raise HeldError(f"{path} is held by {_describe(holder)}")
+                who = holder and f"process {holder.pid} (boot {holder.boot})"
+                raise HeldError(f"{path} is held by {who or _UNRECORDED}")
             if holder is not None and holder == seen and self._end(holder, end_s):
                 seen = None
                 continue
@@ -68,45 +70,30 @@ class OwnerLock:
 
     def _end(self, holder: ProcessId, end_s: float) -> bool:
         return end_process(
-            holder, end_s - time.monotonic(), still=lambda: _read_holder(self._fd) == holder
+            holder, end_s - time.monotonic(), still=lambda: read_holder(self._fd) == holder
         )
 
 
 def held_elsewhere(path: Path) -> ProcessId | None:
     """The process of another machine that holds a lock file over the network; None without one."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return None
-    try:
-        holder = _read_holder(fd)
-        if holder is None or holder.boot == boot_id():
-            return None
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return holder
-    finally:
-        os.close(fd)
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        holder = read_holder(file.fileno())
+        if holder and holder.boot != boot_id() and not try_lock(file.fileno(), fcntl.LOCK_SH):
+            return holder
     return None
 
 
-def try_lock(fd: int) -> bool:
-    """Take an exclusive flock; returns False where another process has it."""
+def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
+    """Take an flock; returns False where another process has it."""
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
 
 
-def _read_holder(fd: int) -> ProcessId | None:
+def read_holder(fd: int) -> ProcessId | None:
     try:
         return msgspec.json.decode(os.pread(fd, 4096, 0), type=ProcessId)
     except msgspec.DecodeError:
         return None
-
-
-def _describe(holder: ProcessId | None) -> str:
-    if holder is None:
-        return "a process that has not recorded itself"
-    return f"process {holder.pid} (boot {holder.boot})"

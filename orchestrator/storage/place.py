@@ -17,8 +17,9 @@ import msgspec
 
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.owner_lock import try_lock
+from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
 
 DIRECTORY_SCHEMA = 1
@@ -215,9 +216,10 @@ class Place(ABC):
     def manifest(self) -> Manifest | None:
         """The stores that exist; None before the first creation has completed."""
 
-    @abstractmethod
     def has_service(self, name: str) -> bool:
         """Whether a service has a store here, or should have one."""
+        manifest = self.manifest()
+        return manifest is None or name in manifest.services
 
     @abstractmethod
     def create_stores(
@@ -329,16 +331,8 @@ class Place(ABC):
 
     def is_taken(self) -> bool:
         """Whether a process holds the lock: to run a deployment, to start one or to clean up."""
-        try:
-            fd = os.open(self.path / "lock", os.O_RDWR | os.O_CLOEXEC)
-        except FileNotFoundError:
-            return False
-        try:
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-        finally:
-            os.close(fd)
+        with contextlib.suppress(FileNotFoundError), (self.path / "lock").open("r+b") as file:
+            return not try_lock(file.fileno(), fcntl.LOCK_SH)
         return False
 
     def record(self) -> DeploymentRecord | None:
@@ -392,16 +386,13 @@ class DirectoryLock:
             os.set_inheritable(passed_on, False)
             self._fd = passed_on
             return
-        with directory_errors(path.parent):
+        with directory_errors(path.parent), contextlib.ExitStack() as undo:
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            with directory_errors(path.parent):
-                self._acquire(path)
-                os.ftruncate(self._fd, 0)
-                os.pwrite(self._fd, msgspec.json.encode(this_process()), 0)
-        except BaseException:
-            os.close(self._fd)
-            raise
+            undo.callback(os.close, self._fd)
+            self._acquire(path.parent)
+            os.ftruncate(self._fd, 0)
+            os.pwrite(self._fd, msgspec.json.encode(this_process()), 0)
+            undo.pop_all()
 
     def release(self) -> None:
         os.close(self._fd)
@@ -412,24 +403,18 @@ class DirectoryLock:
         os.set_inheritable(fd, True)
         return fd
 
-    def _acquire(self, path: Path) -> None:
+    def _acquire(self, directory: Path) -> None:
         until_s = time.monotonic() + LOOK_S_MAX
         while not try_lock(self._fd):
-            if time.monotonic() < until_s:
-                time.sleep(LOOK_S_MAX / 10)
-                continue
-            with contextlib.suppress(msgspec.DecodeError):
-                holder = msgspec.json.decode(os.pread(self._fd, 4096, 0), type=ProcessId)
-                raise _in_use(path.parent, f"process {holder.pid}") from None
-            raise _in_use(path.parent, "another process") from None
-
-
-def _in_use(path: Path, who: str) -> DefiniteError:
-    return DefiniteError(
-        ErrorCode.DATA_DIR_IN_USE,
-        f"a deployment runs on {path} already ({who}): use that one, stop it "
-        f"(`raytx down --data {path}`), or name another directory",
-    )
+            if time.monotonic() >= until_s:
+                holder = read_holder(self._fd)
+                who = f"process {holder.pid}" if holder else "another process"
+                raise DefiniteError(
+                    ErrorCode.DATA_DIR_IN_USE,
+                    f"a deployment runs on {directory} already ({who}): use that one, stop it "
+                    f"(`raytx down --data {directory}`), or name another directory",
+                )
+            time.sleep(LOOK_S_MAX / 10)
 
 
 def _bad_directory(path: Path, reason: str) -> DefiniteError:
@@ -458,11 +443,7 @@ def write_durably(path: Path, value: object) -> None:
         except BaseException:
             Path(draft).unlink(missing_ok=True)
             raise
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        REAL_FILES.sync_directory(path.parent)
 
 
 class Address(msgspec.Struct, frozen=True):

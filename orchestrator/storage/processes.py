@@ -49,13 +49,24 @@ def ask_to_end(process: ProcessId, wait_s: float) -> bool:
     return wait_for_exit(process, wait_s, send=signal.SIGTERM)
 
 
-def wait_for_exit(process: ProcessId, wait_s: float, *, send: signal.Signals | None = None) -> bool:
-    """Return whether exactly this process exits in time, after an optional signal."""
+def wait_for_exit(
+    process: ProcessId,
+    wait_s: float,
+    *,
+    send: signal.Signals | None = None,
+    still: Callable[[], bool] = lambda: True,
+) -> bool:
+    """Return whether exactly this process exits in time, after an optional signal.
+
+    `still` is called just before the signal; False spares the process.
+    """
     with suppress(ProcessLookupError), ExitStack() as stack:
         pidfd = os.pidfd_open(process.pid)
         stack.callback(os.close, pidfd)
         # Checked after pidfd_open: the descriptor names one process even if the pid is reused.
-        if is_alive(process):
+        if is_local(process) and _state_and_start(process.pid)[1] == process.started:
+            if not still():
+                return False
             if send is not None:
                 signal.pidfd_send_signal(pidfd, send)
             return bool(wait_for_end([pidfd], wait_s))
@@ -65,30 +76,12 @@ def wait_for_exit(process: ProcessId, wait_s: float, *, send: signal.Signals | N
 def end_process(
     process: ProcessId, wait_s: float, *, still: Callable[[], bool] = lambda: True
 ) -> bool:
-    """Send SIGKILL to exactly this process, and return whether it exits in time.
-
-    `still` is called just before the signal; False spares the process. The result is also False for
-    a process of another machine, boot or pid namespace, which cannot be checked from here.
-    """
-    if not is_local(process):
-        return False
-    try:
-        pidfd = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return True
-    try:
-        # Read after pidfd_open, as in `wait_for_exit`.
-        _, started = _state_and_start(process.pid)
-        if started != process.started:
-            return True
-        if not still():
-            return False
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-        return bool(wait_for_end([pidfd], wait_s))
-    except (ProcessLookupError, PermissionError):
-        return False
-    finally:
-        os.close(pidfd)
+    """Like `wait_for_exit` with SIGKILL; False for a process that cannot be checked from here."""
+    with suppress(PermissionError):
+        return is_local(process) and wait_for_exit(
+            process, wait_s, send=signal.SIGKILL, still=still
+        )
+    return False
 
 
 def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[ProcessId]:

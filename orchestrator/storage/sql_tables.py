@@ -4,7 +4,8 @@
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import Any, Final
+from math import inf
+from typing import Final
 
 import msgspec
 
@@ -16,8 +17,8 @@ from raytx.orchestrator.storage.log_rows import (
     is_whole,
     load_parked,
     load_pauses,
-    load_resolved,
     load_stored,
+    records_of,
     stored_act,
     stored_sizes,
 )
@@ -156,9 +157,9 @@ class SqlLogTables(LogTables):
             (first_ms, last_ms, limit),
         )
 
-    def first_wake_ms(self) -> int | None:
-        found: int | None = self.sql.value("SELECT min(wake_ms) FROM sleepers")
-        return found
+    def first_wake_ms(self) -> float:
+        found = self.sql.value("SELECT min(wake_ms) FROM sleepers")
+        return inf if found is None else found
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         rows = self.sql.rows_in("SELECT number, data FROM acts WHERE txn IN", transactions)
@@ -187,8 +188,13 @@ class SqlLogTables(LogTables):
                 expected -= 1
 
     def _held(self, rows: list[Columns]) -> dict[str, OpenTransaction]:
-        found = {txn: self._open(txn, columns) for txn, *columns in sorted(rows)}
-        for txn, records in load_resolved(self.sql, list(found)).items():
+        found = {}
+        for txn, partition, *sequences, decided, parked, recoveries, taken in sorted(rows):
+            found[txn] = one = OpenTransaction(partition, max(at or 0 for at in sequences))
+            one.decided = None if decided is None else as_decided(decided)
+            one.parked = load_parked(self.sql, txn) if parked else {}
+            one.recoveries, one.taken_sequence = recoveries, taken
+        for txn, records in records_of(self.sql, "resolutions", list(found)).items():
             found[txn].resolved = {record.step: record for record in records}
         query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"
         for txn, sequence, kind in self.sql.rows_in(query, list(found)):
@@ -197,11 +203,3 @@ class SqlLogTables(LogTables):
             flow.stages += kind == FLOW_KINDS[Staged]
             flow.has_slept |= kind == FLOW_KINDS[Woken]
         return found
-
-    def _open(self, txn: str, columns: Sequence[Any]) -> OpenTransaction:
-        partition, *sequences, decided, parked, recoveries, taken_sequence = columns
-        transaction = OpenTransaction(partition, max(sequence or 0 for sequence in sequences))
-        transaction.decided = None if decided is None else as_decided(decided)
-        transaction.parked = load_parked(self.sql, txn) if parked else {}
-        transaction.recoveries, transaction.taken_sequence = recoveries, taken_sequence
-        return transaction

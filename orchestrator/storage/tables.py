@@ -435,8 +435,8 @@ class LogTables(Tables):
         """(txn, stage) of the first sleepers with a `wake_ms` in this range, by that and by id."""
 
     @abstractmethod
-    def first_wake_ms(self) -> int | None:
-        """The lowest `wake_ms` of all sleepers; None if there are none."""
+    def first_wake_ms(self) -> float:
+        """The lowest `wake_ms` of all sleepers; infinity if there are none."""
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:

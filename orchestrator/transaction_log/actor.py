@@ -210,24 +210,14 @@ class TransactionLog(Actor):
             lambda store: store.pause(act, self._process.wall_ms())
         )
         if changed:
-            if act.kind is ActKind.PAUSE:
-                log_event(
-                    "paused",
-                    level="WARNING",
-                    service=act.service,
-                    saga=act.saga,
-                    who=act.who,
-                    message=act.reason,
-                )
-            else:
-                log_event(
-                    "resumed",
-                    level="WARNING",
-                    service=act.service,
-                    saga=act.saga,
-                    who=act.who,
-                    message=act.reason,
-                )
+            log_event(
+                "paused" if act.kind is ActKind.PAUSE else "resumed",
+                level="WARNING",
+                service=act.service,
+                saga=act.saga,
+                who=act.who,
+                message=act.reason,
+            )
         return msgspec.msgpack.encode(changed)
 
     async def pauses(self, _payload: bytes = b"") -> bytes:
@@ -357,17 +347,15 @@ class TransactionLog(Actor):
     def _load(self, request: LoadRequest) -> bytes:
         return msgspec.msgpack.encode(self._process.load(self._spec, request))
 
+    def _purge_some(self, store: LogStore) -> int:
+        return store.purge(self._process.wall_ms(), PURGE_LIMIT)
+
     async def _purge(self) -> None:
         while True:
             await asyncio.sleep(PURGE_EVERY_S)
             try:
-                while (
-                    await self._writer.call(
-                        lambda store: store.purge(self._process.wall_ms(), PURGE_LIMIT)
-                    )
-                    == PURGE_LIMIT
-                ):
-                    # Appends that wait are written between two calls.
+                # Appends that wait are written between two calls
+                while await self._writer.call(self._purge_some) == PURGE_LIMIT:
                     continue
             except IndefiniteError as error:
                 log_event("purge_failed", level="WARNING", code=error.code, message=error.message)

@@ -13,7 +13,8 @@ The rules do not access the store:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -62,9 +63,6 @@ from raytx.orchestrator.storage.tables import (
     LogMemory,
     OpenTransaction,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 STORED = AppendResult(AppendStatus.STORED)
 FENCED = AppendResult(AppendStatus.FENCED)

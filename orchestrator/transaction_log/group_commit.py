@@ -6,22 +6,19 @@ An append that arrives while nothing is being written starts at once.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.core.records import AppendReply, AppendRequest
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raytx.orchestrator.core.records import AppendReply, AppendRequest
-    from raytx.orchestrator.telemetry.watchdog import ProgressCounter
-    from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.telemetry.watchdog import ProgressCounter
+from raytx.orchestrator.transaction_log.store import LogStore
 
 T = TypeVar("T")
 
@@ -119,8 +116,17 @@ class LogWriter:
         return answers
 
     def _work(self, work: Callable[[], Any]) -> Any:
+        """The result of some work; an IndefiniteError, as a value, where the disk is full.
+
+        Unlike a failed fsync, a write without room leaves no page that is wrongly marked clean, and
+        the store has reloaded its memory. So the log can continue once there is room.
+        """
         self._writer.jobs.step()
-        return _unless_full(work)
+        try:
+            return work()
+        except StoreFullError as error:
+            log_event("disk_full", level="ERROR", code=ErrorCode.UNREACHABLE, message=str(error))
+            return unreachable_error("the transaction log's disk is full: make room")
 
     def _answer(self, answers: list[tuple[asyncio.Future[Any], Any]]) -> None:
         self._busy = False
@@ -133,18 +139,3 @@ class LogWriter:
                 future.set_exception(answer)
             else:
                 future.set_result(answer)
-
-
-def _unless_full(work: Callable[[], Any]) -> Any:
-    """The result of some work; an IndefiniteError, as a value, where the disk is full.
-
-    Unlike a failed fsync, a write without room leaves no page that is wrongly marked clean, and the
-    store has read again what it keeps in memory. So the log can go on once there is room.
-    """
-    try:
-        return work()
-    except StoreFullError as error:
-        log_event("disk_full", level="ERROR", code=ErrorCode.UNREACHABLE, message=str(error))
-        return IndefiniteError(
-            ErrorCode.UNREACHABLE, "the transaction log's disk is full: make room"
-        )

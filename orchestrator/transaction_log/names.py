@@ -7,20 +7,16 @@ from __future__ import annotations
 
 import difflib
 import sys
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.transaction_log.queries import TransactionQuery
-    from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.reader import LogReader
 
 _LISTED_MAX = 20
 

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import unicodedata
 from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import groupby, islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -28,18 +30,14 @@ from raytx.orchestrator.storage.log_rows import (
     bound_to,
     code_term,
     count_sleepers,
-    index_terms,
     load_parked,
-    load_wait,
-    load_waits,
+    records_of,
     saga_term,
     service_term,
+    waits_in,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Snapshot, Sql
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
 LIMIT_MAX = 10_000
 # A drain names at most this many of the transactions that it leaves open.
@@ -51,10 +49,7 @@ BEGINNING_MIN = 4
 STATES = {state.name.lower(): state for state in State}
 NAMES = [state.name.lower() for state in sorted(State)]
 # States that few transactions are in, found by the index of open transactions.
-_OPEN_STATES = {
-    "open",
-    *(state.name.lower() for state in (State.PREPARING, State.COMMITTING, State.ABORTING)),
-}
+_OPEN_STATES = {"open", "preparing", "committing", "aborting"}
 COLUMNS = (
     "txn, key, saga, version, state, business_key, began_ms, deadline_ms, decided_ms, ended_ms, "
     "code, message, service, step, attempts, ended_sequence, parked"
@@ -184,8 +179,8 @@ def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
     ]
     if query.parked is not False and (query.code or query.service):
         sources.append(_parked_rows(sql, query, []))
-    newest = merge(*sources, key=_id, reverse=True)
-    rows = islice((next(same) for _, same in groupby(newest, _id)), query.limit)
+    newest = merge(*sources, key=itemgetter(0), reverse=True)
+    rows = islice((next(same) for _, same in groupby(newest, itemgetter(0))), query.limit)
     return [_details(sql, row) for row in rows]
 
 
@@ -229,7 +224,8 @@ def counts_of(sql: Sql) -> dict[str, int]:
 
 def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
     rows = sql.rows(_OPEN)
-    waits = load_waits(sql, [txn for txn, *_ in rows])
+    parkings = records_of(sql, "parkings", [txn for txn, *_ in rows])
+    waits = {txn: waits_in(history) for txn, history in parkings.items()}
     overdue, unfinished_ms = 0, []
     for txn, deadline_ms, decided_ms, is_parked in rows:
         if not is_parked and not decided_ms:
@@ -285,11 +281,6 @@ def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> It
         at = found
 
 
-def names_seen(sql: Sql, kind: str) -> list[str]:
-    """All names of a kind ("saga", "code" or "service") that the log's transactions have."""
-    return [term.removeprefix(f"{kind} ") for term in index_terms(sql, f"{kind} ", f"{kind}!")]
-
-
 def summary_of(row: Row) -> TransactionSummary:
     """Convert a row of `COLUMNS`, without its parked steps and its wait."""
     fields = (*row[:4], NAMES[row[4]], *row[5:-2], row[-1] > 0, [], row[-2] == ASLEEP)
@@ -297,8 +288,8 @@ def summary_of(row: Row) -> TransactionSummary:
 
 
 def _details(sql: Snapshot, row: Row) -> TransactionSummary:
-    summary = summary_of(row)
-    wait = load_wait(sql, summary.transaction) if summary.sleeping else None
+    summary, txn = summary_of(row), row[0]
+    wait = records_of(sql, "sleepers", [txn])[txn][0].wait if summary.sleeping else None
     return msgspec.structs.replace(summary, parked_steps=_parked_of(sql, row), wait=wait)
 
 
@@ -308,13 +299,7 @@ def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
 
 
 def _ids(sql: Snapshot, condition: str, *values: str) -> list[str]:
-    return [
-        txn
-        for (txn,) in sql.rows(
-            f"SELECT txn FROM transactions WHERE {condition} ORDER BY txn DESC LIMIT ?",  # noqa: S608 - constant conditions
-            (*values, NAMED_MAX),
-        )
-    ]
+    return [row[0] for row in _rows(sql, [(condition, [*values])], NAMED_MAX)]
 
 
 def _spellings(key: str) -> list[str]:
@@ -322,10 +307,6 @@ def _spellings(key: str) -> list[str]:
     return list(
         dict.fromkeys([key, *(unicodedata.normalize(form, key) for form in ("NFC", "NFD"))])
     )
-
-
-def _id(row: Row) -> str:
-    return str(row[0])
 
 
 def _rows(sql: Snapshot, conditions: Conditions, limit: int | None) -> Iterator[Row]:
@@ -432,15 +413,11 @@ def _conditions(query: TransactionQuery) -> Conditions:
     ]
     if query.parked is not None:
         conditions.append(("parked > 0" if query.parked else "parked = 0", []))
-    if query.state and query.state != "open":
-        conditions.append((_state_condition(query.state), []))
-    return conditions
-
-
-def _state_condition(state: str) -> str:
-    if state not in STATES:
+    if query.state in STATES:
+        conditions.append((f"state = {STATES[query.state].value}", []))
+    elif query.state and query.state != "open":
         raise DefiniteError(
             ErrorCode.INVALID_INPUT,
-            f"state must be one of {', '.join(STATES)}, open; got {state!r}",
+            f"state must be one of {', '.join(STATES)}, open; got {query.state!r}",
         )
-    return f"state = {STATES[state].value}"
+    return conditions

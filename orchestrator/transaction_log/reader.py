@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import closing
-from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import islice, starmap
+from typing import NamedTuple, Self
 
 import msgspec
 
@@ -22,11 +23,11 @@ from raytx.orchestrator.storage.log_rows import (
     bound_to,
     count_sleepers,
     decode_record,
-    flow_rows,
+    index_terms,
+    indexed_rows,
     load_pauses,
     load_stored,
-    parking_rows,
-    sleepers_of,
+    records_of,
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
@@ -41,22 +42,14 @@ from raytx.orchestrator.transaction_log.queries import (
     find,
     lookup,
     named,
-    names_seen,
     summary_of,
 )
 from raytx.orchestrator.transaction_log.verify import problems
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from typing import Self
-
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
 # Another process writes the log, so there is no event to wait for.
 POLL_S = 0.1
 FINISHED_POLL_S = 0.05
-# The records of one flow may have 16 MiB
-_FLOWS_AT_ONCE = 16
 
 
 class StoredRecord(msgspec.Struct, frozen=True):
@@ -72,6 +65,11 @@ class Position(NamedTuple):
 
     history: int
     sequence: int
+
+
+def _stored_record(sequence: int, data: bytes) -> StoredRecord:
+    envelope = decode_record(data)
+    return StoredRecord(sequence, envelope.at_ms, envelope.record)
 
 
 class LogReader:
@@ -110,7 +108,9 @@ class LogReader:
         return text.strip().lower()
 
     def names(self, kind: str) -> list[str]:
-        return names_seen(self._sql, kind)
+        """All names of a kind ("saga", "code" or "service") that the log's transactions have."""
+        terms = index_terms(self._sql, f"{kind} ", f"{kind}!")
+        return [term.removeprefix(f"{kind} ") for term in terms]
 
     def iterate(self) -> Iterator[TransactionSummary]:
         """All transactions in the order of their ids; the memory used does not grow with them."""
@@ -132,18 +132,15 @@ class LogReader:
 
     def history(self, transaction: str) -> list[StoredRecord]:
         """All records of a transaction, in the order in which they became durable."""
-        rows = parking_rows(self._sql, transaction) + flow_rows(self._sql, [transaction])
-        rows += self._sql.rows(
+        rows = self._sql.rows(
             "SELECT r.sequence, r.data FROM transactions t JOIN records r "
             "ON r.sequence IN (t.begun_sequence, t.decided_sequence, t.ended_sequence) "
             "WHERE t.txn = ?",
             (transaction,),
         )
-        history = []
-        for sequence, data in sorted(rows):
-            envelope = decode_record(data)
-            history.append(StoredRecord(sequence, envelope.at_ms, envelope.record))
-        return history
+        for index in ("parkings", "flow_records"):
+            rows += indexed_rows(self._sql, index, [transaction])
+        return [_stored_record(*row) for row in sorted(rows)]
 
     def acts(self, transaction: str | None = None, limit: int = 100) -> list[StoredAct]:
         """Operator actions, newest first; a `limit` of -1 returns all.
@@ -160,15 +157,8 @@ class LogReader:
 
     def resolved(self) -> dict[str, list[Resolved]]:
         """By transaction, the steps that an operator resolved while no ledger agrees."""
-        found: dict[str, list[Resolved]] = {}
-        for (data,) in self._sql.rows(
-            "SELECT r.data FROM resolutions s JOIN records r ON r.sequence = s.sequence "
-            "ORDER BY s.sequence"
-        ):
-            record = decode_record(data).record
-            assert isinstance(record, Resolved)
-            found.setdefault(record.transaction, []).append(record)
-        return found
+        rows = self._sql.rows("SELECT DISTINCT txn FROM resolutions")
+        return records_of(self._sql, "resolutions", [txn for (txn,) in rows])
 
     def records(self) -> Iterator[StoredRecord]:
         """Stream all records in the order in which they became durable.
@@ -178,12 +168,8 @@ class LogReader:
         return self.records_after(0)
 
     def records_after(self, sequence: int) -> Iterator[StoredRecord]:
-        """The records after a sequence, in the order in which they became durable."""
-        for found, data in self._sql.stream(
-            "SELECT sequence, data FROM records WHERE sequence > ? ORDER BY sequence", (sequence,)
-        ):
-            envelope = decode_record(data)
-            yield StoredRecord(found, envelope.at_ms, envelope.record)
+        query = "SELECT sequence, data FROM records WHERE sequence > ? ORDER BY sequence"
+        return starmap(_stored_record, self._sql.stream(query, (sequence,)))
 
     @property
     def end(self) -> Position:
@@ -229,13 +215,6 @@ class LogReader:
     def sleeper_counts(self) -> dict[tuple[str, int], int]:
         """The number of sleeping flows by saga and version."""
         return count_sleepers(self._sql)
-
-    def sleepers(self, saga: str, version: int, limit: int) -> Iterator[StoredTransaction]:
-        """The oldest sleepers of one version, with their records, by id."""
-        ids = sleepers_of(self._sql, saga, version, limit)
-        for start in range(0, len(ids), _FLOWS_AT_ONCE):
-            chunk = load_stored(self._sql, ids[start : start + _FLOWS_AT_ONCE])
-            yield from sorted(chunk, key=lambda one: one.begun.transaction)
 
     def backlog(self, now_ms: int) -> Backlog:
         return backlog_of(self._sql, now_ms)

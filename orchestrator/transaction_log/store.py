@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -50,10 +51,6 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
 from raytx.orchestrator.transaction_log.watermark import Watermark
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-
 T = TypeVar("T")
 
 # Operator actions are kept for more than a year.
@@ -90,18 +87,14 @@ class LogStore:
         self._clock = clock
         self._memory: LogMemory
         self._watermark: Watermark
-        self._last_record = 0
-        # No sleeper is due before this time; None: there are none
-        self._first_wake_ms: int | None = None
+        self.last_record = 0
+        # No sleeper is due before this time
+        self._first_wake_ms: float
         try:
             self._load()
         except BaseException:
             tables.close()
             raise
-
-    @property
-    def last_record(self) -> int:
-        return self._last_record
 
     @property
     def open_count(self) -> int:
@@ -115,11 +108,7 @@ class LogStore:
 
     def parked_codes(self) -> list[list[str]]:
         """The codes of parked steps, a list per open transaction; safe to call from any thread."""
-        parked = [
-            list(transaction.parked.values())
-            for transaction in list(self._open.values())
-            if transaction.parked
-        ]
+        parked = [list(one.parked.values()) for one in list(self._open.values()) if one.parked]
         return [[record.code for record in records] for records in parked]
 
     @property
@@ -156,8 +145,7 @@ class LogStore:
 
     def may_be_due(self, now_ms: int) -> bool:
         """False if `due` would find nothing; safe to call from any thread."""
-        first_ms = self._first_wake_ms
-        return first_ms is not None and first_ms <= now_ms
+        return self._first_wake_ms <= now_ms
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
         """The sleepers to wake: the cancelled ones, then those with an event, then by timeout."""
@@ -180,7 +168,7 @@ class LogStore:
             for txn, one in sorted((self._open | self._unsettled).items())
             if one.decided is not None and one.decided.decision is Decision.COMMIT
         ]
-        return Position(self._last_record, self.tables.history, committing)
+        return Position(self.last_record, self.tables.history, committing)
 
     def register_store(self, name: str, uuid: str, sequence: int) -> str:
         """Store how many commits a service's database has.
@@ -236,7 +224,7 @@ class LogStore:
                 known,
                 changes,
                 index=self._index,
-                last_record=self._last_record,
+                last_record=self.last_record,
                 now_ms=now_ms,
                 watermark_ms=self._watermark.ms,
                 loss_ms=self.tables.loss_ms,
@@ -244,9 +232,10 @@ class LogStore:
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
             self._save_sequences(requests, changes)
-        self._last_record = batch.last_record
+        self.last_record = batch.last_record
         if changes.slept or changes.due:
-            self._note_wakes([row[-1] for row in changes.slept] + [row[0] for row in changes.due])
+            times_ms = [row[-1] for row in changes.slept] + [row[0] for row in changes.due]
+            self._first_wake_ms = min(self._first_wake_ms, *times_ms)
         return [
             AppendReply(
                 SCHEMA_VERSION,
@@ -255,14 +244,10 @@ class LogStore:
                 self._watermark.exempt,
                 not is_fresh,
                 self._memory.pauses.version,
-                self._last_record,
+                self.last_record,
             )
             for answers, is_fresh in zip(results, fresh, strict=True)
         ]
-
-    def _note_wakes(self, times_ms: list[int]) -> None:
-        if self._first_wake_ms is None or min(times_ms) < self._first_wake_ms:
-            self._first_wake_ms = min(times_ms)
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
         with self._writing() as changes:
@@ -298,7 +283,7 @@ class LogStore:
             restarts,
             self._watermark.exempt,
             self._memory.pauses,
-            self._last_record,
+            self.last_record,
             self.tables.history,
         )
 
@@ -345,7 +330,7 @@ class LogStore:
     def _load(self) -> None:
         self._memory = memory = self.tables.recover()
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
-        self._last_record = self.tables.meta("last_record")
+        self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
@@ -448,7 +433,7 @@ class LogStore:
             if transaction.partition in taken:
                 progress = transaction.last_sequence > transaction.taken_sequence
                 transaction.recoveries = (0 if progress else transaction.recoveries) + crashed
-                transaction.taken_sequence = self._last_record
+                transaction.taken_sequence = self.last_record
                 changes.recovered.append((transaction.recoveries, transaction.taken_sequence, txn))
 
 

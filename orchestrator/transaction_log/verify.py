@@ -85,12 +85,10 @@ class _Verification:
         while (rows := list(islice(records, _CHUNK))) and len(self._found) < PROBLEMS_MAX:
             expected = self._contiguous(rows, expected)
             decoded = [(row[0], self._decode(*row)) for row in rows]
-            self._check_chunk(
-                [(sequence, record) for sequence, record in decoded if record is not None]
-            )
+            self._check_chunk([(at, record) for at, record in decoded if record is not None])
         if not rows:
             if expected != self._meta["last_record"] + 1:
-                self._report(
+                self._found.append(
                     f"records {expected} to {self._meta['last_record']} are missing at the end"
                 )
             self._check_counts()
@@ -102,41 +100,35 @@ class _Verification:
             if sequence < self._base:
                 continue
             if sequence != expected:
-                self._report(f"records {expected} to {sequence - 1} are missing")
+                self._found.append(f"records {expected} to {sequence - 1} are missing")
             expected = sequence + 1
         return expected
 
     def _decode(self, sequence: int, crc: int, data: bytes) -> Record | None:
         if not is_whole(sequence, crc, data):
-            self._report(f"record {sequence} is damaged: its checksum does not fit")
+            self._found.append(f"record {sequence} is damaged: its checksum does not fit")
             return None
         try:
             return decode_record(data).record
         except (ValueError, msgspec.MsgspecError) as error:
-            self._report(f"record {sequence} cannot be read: {error}")
+            self._found.append(f"record {sequence} cannot be read: {error}")
             return None
 
     def _check_chunk(self, records: list[tuple[int, Record]]) -> None:
         ids = list(dict.fromkeys(record.transaction for _, record in records))
-        rows = {
-            row[0]: _Row(*row)
-            for row in self._sql.rows_in(
-                "SELECT txn, key, begun_sequence, state, decided_sequence, code, ended_sequence "
-                "FROM transactions WHERE txn IN",
-                ids,
-            )
-        }
-        keys = self._keys([record.key for _, record in records if isinstance(record, Begun)])
+        query = f"SELECT {', '.join(_Row._fields)} FROM transactions WHERE txn IN"  # noqa: S608 - constants
+        rows = {row[0]: _Row(*row) for row in self._sql.rows_in(query, ids)}
+        digests = [digest_of_key(record.key) for _, record in records if isinstance(record, Begun)]
+        query = "SELECT digest, begun_sequence FROM keys WHERE digest IN"
+        keys = dict(self._sql.rows_in(query, digests))
         self._read_flows(list({one.transaction for _, one in records if type(one) in FLOW_KINDS}))
         for sequence, record in records:
             row = rows.get(record.transaction)
             if row is not None:
                 self._check_record(sequence, record, row, keys)
             elif sequence < self._base or record.transaction >= self._oldest:
-                self._report(
-                    f"record {sequence} ({_kind(record)}) is of {record.transaction}, which was "
-                    "never begun"
-                )
+                name = f"record {sequence} ({type(record).__name__})"
+                self._found.append(f"{name} is of {record.transaction}, which was never begun")
 
     def _read_flows(self, ids: list[str]) -> None:
         self._kinds = defaultdict(dict)
@@ -145,14 +137,6 @@ class _Verification:
             self._kinds[txn][sequence] = kind
         query = "SELECT txn, stage, sequence, wake_ms FROM sleepers WHERE txn IN"
         self._waits = {row[0]: row[1:] for row in self._sql.rows_in(query, ids)}
-
-    def _keys(self, keys: list[str]) -> dict[bytes, int]:
-        return dict(
-            self._sql.rows_in(
-                "SELECT digest, begun_sequence FROM keys WHERE digest IN",
-                [digest_of_key(key) for key in keys],
-            )
-        )
 
     def _check_record(
         self, sequence: int, record: Record, row: _Row, keys: dict[bytes, int]
@@ -172,7 +156,9 @@ class _Verification:
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
             problem = "it comes before its Begun"
         if problem:
-            self._report(f"record {sequence} ({_kind(record)}) of {record.transaction}: {problem}")
+            self._found.append(
+                f"record {sequence} ({type(record).__name__}) of {record.transaction}: {problem}"
+            )
         self._counts[type(record)] += 1
 
     def _check_flow_record(
@@ -216,22 +202,19 @@ class _Verification:
             rows = self._sql.value(query)
             held = sum(self._counts[kind] for kind in kinds)
             if rows != held:
-                self._report(
+                self._found.append(
                     f"the index has {rows} {kinds[0].__name__} records, the log holds {held}"
                 )
         for table in ("sleepers", "transactions WHERE ended_sequence < 0"):
             rows = self._sql.value(f"SELECT COUNT(*) FROM {table}")  # noqa: S608 - constants
             if rows != self._sleepers:
-                self._report(f"the index has {rows} sleepers, the log holds {self._sleepers}")
+                self._found.append(f"the index has {rows} sleepers, the log holds {self._sleepers}")
         for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):
             if self._resolved.get(sequence) != (txn, step):
-                self._report(
+                self._found.append(
                     f"the index says that record {sequence} resolves step {step!r} of {txn}; it "
                     "does not"
                 )
-
-    def _report(self, problem: str) -> None:
-        self._found.append(problem)
 
 
 def _act_problems(sql: Snapshot) -> list[str]:
@@ -285,7 +268,3 @@ def _check_resolved(sequence: int, record: Resolved, row: _Row) -> str:
     if row.state not in (_DECIDED[record.decision], _FINAL[record.decision]):
         return f"it asserts {record.decision.name}, the index says {State(row.state).name}"
     return ""
-
-
-def _kind(record: Record) -> str:
-    return type(record).__name__

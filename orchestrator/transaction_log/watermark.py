@@ -14,16 +14,13 @@ that is corrected by then leaves none in the future.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from raytx.orchestrator.core.ids import began_ms_of, oldest_id
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
+from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
 
 WATERMARK_EVERY_MS: Final = 1_000
 ENDED_EXEMPT_MAX: Final = 100

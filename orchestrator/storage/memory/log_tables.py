@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -199,8 +200,8 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         )
         return [row[1:] for row in found[:limit]]
 
-    def first_wake_ms(self) -> int | None:
-        return min((row[-1] for row in self.contents.sleepers.values()), default=None)
+    def first_wake_ms(self) -> float:
+        return min((row[-1] for row in self.contents.sleepers.values()), default=inf)
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         return [

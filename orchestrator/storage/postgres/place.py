@@ -76,10 +76,6 @@ class PostgresPlace(Place):
             catalog = read_catalog(connection, self.url)
         return _manifest_of(catalog) if catalog else None
 
-    def has_service(self, name: str) -> bool:
-        manifest = self.manifest()
-        return manifest is None or name in manifest.services
-
     def create_stores(
         self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
     ) -> Manifest:

@@ -122,19 +122,15 @@ def readers_of(path: Path) -> list[int]:
     """Pids of the processes on this machine that read a database's write-ahead log, if known."""
     with contextlib.suppress(OSError, ValueError):
         inode = str(path.with_name(path.name + "-shm").stat().st_ino)
-        locks = [
-            line.split()[-4:]
-            for line in Path("/proc/locks").read_text(encoding="ascii").splitlines()
-        ]
-        return sorted(
-            {
-                int(pid)
-                for pid, file, first, last in locks
-                if file.rpartition(":")[2] == inode
-                and int(first) <= _READ_LOCKS[-1]
-                and int(last) >= _READ_LOCKS[0]
-            }
-        )
+        lines = Path("/proc/locks").read_text(encoding="ascii").splitlines()
+        pids = {
+            int(pid)
+            for *_, pid, file, first, last in map(str.split, lines)
+            if file.rpartition(":")[2] == inode
+            and int(first) <= _READ_LOCKS[-1]
+            and int(last) >= _READ_LOCKS[0]
+        }
+        return sorted(pids)
     return []
 
 

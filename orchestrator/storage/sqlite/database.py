@@ -57,9 +57,8 @@ from raytx.orchestrator.telemetry.event_log import log_event
 
 SQLITE_VERSION = sqlite3.sqlite_version_info
 # Every database has this table. It stores the names below, and what its kind adds to them.
-_META_TABLE = """
-CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
-"""
+_META_TABLE = "CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;"
+_GET_META = "SELECT value FROM meta WHERE name = ?"
 _META_TYPES = {"kind": str, "uuid": str, "schema": int, "epoch": int, "sequence": int}
 # Set at every opening: another program may have changed what the file stores.
 _PRAGMAS = (
@@ -69,6 +68,13 @@ _PRAGMAS = (
     "PRAGMA cache_size = -24576",
     "PRAGMA journal_size_limit = 67108864",
     "PRAGMA temp_store = MEMORY",
+)
+_BEGIN_SNAPSHOT = (
+    "PRAGMA query_only = 1",
+    "PRAGMA cache_size = -8192",
+    "BEGIN",
+    # The first read of a transaction fixes its snapshot.
+    "SELECT value FROM meta WHERE name = 'uuid'",
 )
 # SQLite's own check of a larger file would take too long while callers wait.
 QUICK_CHECK_BYTES_MAX = 64 << 20
@@ -117,12 +123,8 @@ def create_database(
 
 
 def _existing_uuid(path: Path, kind: str, files: Files, migrations: tuple[Migration, ...]) -> str:
-    connection = open_reader(path, files)
-    try:
-        found = dict(connection.execute("SELECT name, value FROM meta").fetchall())
-    finally:
-        connection.close()
-    check_meta(found, path, kind)
+    with contextlib.closing(open_reader(path, files)) as connection:
+        found = _checked_meta(connection, path, kind)
     refuse_newer(path, found["schema"], migrations)
     return str(found["uuid"])
 
@@ -146,8 +148,7 @@ def _create(
     for suffix in ("", "-wal", "-shm"):
         files.remove(draft.with_name(draft.name + suffix))
     files.open(draft, create=True).close()
-    connection = files.connect(draft, "rw")
-    try:
+    with contextlib.closing(files.connect(draft, "rw")) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.executescript("BEGIN IMMEDIATE;" + _META_TABLE + schema_sql)
         schema = migrate(connection, FIRST_SCHEMA, migrations)
@@ -156,13 +157,8 @@ def _create(
         connection.execute("COMMIT")
         # By hand: SQLite ignores errors of the checkpoint that it makes on closing.
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-    finally:
-        connection.close()
-    file = files.open(draft)
-    try:
+    with contextlib.closing(files.open(draft)) as file:
         file.sync()
-    finally:
-        file.close()
     # Before the rename: a database always has a mark.
     create_mark(mark_path(path), uuid, files)
     files.sync_directory(path.parent)
@@ -274,7 +270,7 @@ class OwnedDatabase:
         return True
 
     def meta(self, name: str, default: Any = None) -> Any:
-        row = self.connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone()
+        row = self.connection.execute(_GET_META, (name,)).fetchone()
         return default if row is None else row[0]
 
     def set_meta(self, name: str, value: str | int | bytes) -> None:
@@ -359,12 +355,8 @@ class OwnedDatabase:
             self.wal.checkpoint()
             held = self.wal.held_bytes
             if held and held > self.files.free_bytes(self.path):
-                self.make_room(
-                    OSError(
-                        errno.ENOSPC,
-                        f"its write-ahead log has {held >> 20} MiB, because a process reads it",
-                    )
-                )
+                why = f"its write-ahead log has {held >> 20} MiB, because a process reads it"
+                self.make_room(OSError(errno.ENOSPC, why))
                 return False
         except sqlite3.Error as error:
             self._note(error)
@@ -459,19 +451,16 @@ def _connect(path: Path, files: Files) -> sqlite3.Connection:
         connection = files.connect(path, "rw")
     except sqlite3.Error as error:
         raise unusable(path, error) from error
-    try:
+    with contextlib.ExitStack() as undo, refuse_damaged(path):
+        undo.callback(connection.close)
         for pragma in _PRAGMAS:
             connection.execute(pragma)
-    except sqlite3.Error as error:
-        connection.close()
-        if _may_pass(error):
-            raise
-        raise _unreadable(path, error) from error
+        undo.pop_all()
     return connection
 
 
 def _check_pages(connection: sqlite3.Connection, path: Path, files: Files) -> None:
-    try:
+    with refuse_damaged(path):
         connection.execute("SELECT name, value FROM meta").fetchall()
         if files.size(path) > QUICK_CHECK_BYTES_MAX:
             return
@@ -480,10 +469,6 @@ def _check_pages(connection: sqlite3.Connection, path: Path, files: Files) -> No
         connection.execute("PRAGMA cache_size = -1024")
         (answer,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         connection.execute(f"PRAGMA cache_size = {cache_size:d}")
-    except sqlite3.Error as error:
-        if _may_pass(error):
-            raise
-        raise _unreadable(path, error) from error
     if answer != "ok":
         raise refused(path, f"it is damaged: {answer}")
 
@@ -492,25 +477,17 @@ def _check(
     connection: sqlite3.Connection, path: Path, kind: str, mark: HighWaterMark, expected_uuid: str
 ) -> str:
     """Refuse a database that is damaged, an older copy or another one; returns its uuid."""
-    found = dict(connection.execute("SELECT name, value FROM meta").fetchall())
-    check_meta(found, path, kind)
+    found = _checked_meta(connection, path, kind)
     # In a page with damaged order, a scan finds rows that a look-up by key does not.
     for name in _META_TYPES:
-        if connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone() != (
-            found[name],
-        ):
+        if connection.execute(_GET_META, (name,)).fetchone() != (found[name],):
             raise refused(path, f"it is damaged: its meta value {name!r} cannot be looked up")
-    if expected_uuid and found["uuid"] != expected_uuid:
-        raise refused(
-            path,
-            f"it is another database ({found['uuid']}) than the deployment's ({expected_uuid})",
-        )
-    if found["uuid"] != mark.uuid:
-        raise refused(
-            path,
-            f"it is another database ({found['uuid']}) than the one its mark belongs to "
-            f"({mark.uuid})",
-        )
+    for whose, uuid in (
+        ("the deployment's", expected_uuid or found["uuid"]),
+        ("the one its mark belongs to", mark.uuid),
+    ):
+        if found["uuid"] != uuid:
+            raise refused(path, f"it is another database ({found['uuid']}) than {whose} ({uuid})")
     if found["sequence"] < mark.sequence:
         raise refused(
             path,
@@ -566,29 +543,19 @@ def _snapshot(path: Path, files: Files) -> sqlite3.Connection:
     modes: tuple[Literal["ro", "rw"], ...] = ("ro",) if has_failed(files, path) else ("ro", "rw")
     for mode in modes:
         try:
-            connection = files.connect(path, mode)
+            with contextlib.ExitStack() as undo:
+                connection = undo.enter_context(contextlib.closing(files.connect(path, mode)))
+                for statement in _BEGIN_SNAPSHOT:
+                    connection.execute(statement).fetchone()
+                undo.pop_all()
+                return connection
         except sqlite3.Error as error:
             failure = error
-            continue
-        try:
-            _begin_snapshot(connection)
-        except sqlite3.Error as error:
-            connection.close()
-            failure = error
-        else:
-            return connection
     raise refused(path, f"it cannot be read: {failure}")
 
 
-def _begin_snapshot(connection: sqlite3.Connection) -> None:
-    connection.execute("PRAGMA query_only = 1")
-    connection.execute("PRAGMA cache_size = -8192")
-    connection.execute("BEGIN")
-    # The first read of a transaction fixes its snapshot.
-    connection.execute("SELECT value FROM meta WHERE name = 'uuid'").fetchone()
-
-
-def check_meta(found: dict[str, Any], path: Path, kind: str) -> None:
+def _checked_meta(connection: sqlite3.Connection, path: Path, kind: str) -> dict[str, Any]:
+    found = dict(connection.execute("SELECT name, value FROM meta").fetchall())
     for name, expected in _META_TYPES.items():
         if type(found.get(name)) is not expected:
             raise refused(path, f"it is damaged: its meta value {name!r} is {found.get(name)!r}")
@@ -596,6 +563,7 @@ def check_meta(found: dict[str, Any], path: Path, kind: str) -> None:
         raise refused(path, f"it is not a database of kind {kind!r} but {found.get('kind')!r}")
     if found["schema"] < FIRST_SCHEMA:
         raise refused(path, f"it is damaged: its meta value 'schema' is {found['schema']!r}")
+    return found
 
 
 @contextlib.contextmanager
@@ -607,7 +575,9 @@ def refuse_damaged(path: Path) -> Iterator[None]:
         cause = error.__cause__ if isinstance(error, StoreError) else error
         if not isinstance(cause, sqlite3.Error) or _may_pass(cause):
             raise
-        raise _unreadable(path, cause) from error
+        if getattr(cause, "sqlite_errorcode", 0) & 0xFF in _ACCESS_ERRORS:
+            raise unusable(path, cause) from error
+        raise refused(path, f"it cannot be read: {cause}") from error
     except (TypeError, ValueError, msgspec.MsgspecError) as error:
         # A column holds a value of another type or form than it should.
         raise refused(path, f"it is damaged: {type(error).__name__}: {error}") from error
@@ -628,12 +598,6 @@ def unusable(path: Path, reason: Exception | str) -> DefiniteError:
     return DefiniteError(
         ErrorCode.STORE_REFUSED, f"{path}: it cannot be opened: {reason}; nothing is lost: {remedy}"
     )
-
-
-def _unreadable(path: Path, error: sqlite3.Error) -> DefiniteError:
-    if getattr(error, "sqlite_errorcode", 0) & 0xFF in _ACCESS_ERRORS:
-        return unusable(path, error)
-    return refused(path, f"it cannot be read: {error}")
 
 
 def _may_pass(error: Exception) -> bool:

@@ -1,4 +1,4 @@
-"""The interface between a database and the disk, and its implementation on real files.
+"""The interface between a database and the disk.
 
 `OwnedDatabase`, its high-water mark, its lock and its reserved space reach the disk only through
 `Files`. So tests run the same code on a simulated disk
@@ -65,51 +65,91 @@ class Lock(Protocol):
 class Files(Protocol):
     """The disk operations of a database; all may raise OSError, and `connect` sqlite3.Error.
 
-    A checkpoint is due when the write-ahead log has `wal_pages` pages.
+    The methods here work on real files, and a simulated disk replaces all of them. A checkpoint is
+    due when the write-ahead log has `wal_pages` pages.
     """
 
     wal_pages: int
 
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
         """Connect to an existing database, in autocommit mode and without automatic checkpoints."""
+        connection = sqlite3.connect(
+            f"{path.resolve().as_uri()}?mode={mode}",
+            uri=True,
+            isolation_level=None,
+            check_same_thread=False,
+            cached_statements=STATEMENTS_MAX,
+            timeout=BUSY_TIMEOUT_S,
+        )
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        return connection
 
     def abandon(self, connection: sqlite3.Connection, path: Path) -> None:
         """Close a connection after a disk error, without the checkpoint that SQLite makes then."""
+        # A read-only connection is closed last, since it makes no checkpoint
+        try:
+            last = self.connect(path, "ro")
+            last.execute("BEGIN")
+            last.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        except sqlite3.Error:
+            _LEFT_OPEN.append(connection)
+            return
+        connection.close()
+        last.close()
 
     def open(self, path: Path, *, create: bool = False) -> DataFile:
         """Open a file; with `create`, a new and empty one replaces what was there."""
+        flags = os.O_CREAT | os.O_TRUNC if create else 0
+        return _RealFile(os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600))
 
     def lock(self, path: Path) -> Lock:
         """Acquire a lock file; raises `HeldError` if its holder cannot be killed."""
+        return OwnerLock(path)
 
     def identity(self, path: Path) -> int:
         """The file's inode, or 0 if it is missing; this changes when the file is replaced."""
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            return path.stat().st_ino
+        return 0
 
     def size(self, path: Path) -> int:
-        """Length of a file in bytes."""
+        return path.stat().st_size
 
     def free_bytes(self, path: Path) -> int:
         """How many bytes can still be written to the disk of a file."""
+        found = os.statvfs(path)
+        return found.f_bavail * found.f_frsize
 
     def make_directory(self, path: Path) -> None:
         """Create a private directory, with the missing ones above it."""
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def network(self, path: Path) -> str:
         """The type of the file's file system if that is unsafe for SQLite, otherwise ""."""
+        return _network(path.parent)
 
     def held_elsewhere(self, path: Path) -> str:
         """The process of another machine that holds a lock file; empty without one."""
+        holder = held_elsewhere(path)
+        return f"process {holder.pid}" if holder else ""
 
     def sync_directory(self, path: Path) -> None:
         """Make the creation, renaming and removal of a directory's files durable."""
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
 
     def rename(self, source: Path, target: Path) -> None:
         """Rename a file atomically over another one."""
+        source.rename(target)
 
     def remove(self, path: Path) -> None:
-        """Remove a file, if it exists."""
+        path.unlink(missing_ok=True)
 
-    def new_uuid(self) -> str: ...
+    def new_uuid(self) -> str:
+        return uuid.uuid4().hex
 
 
 class _RealFile:
@@ -134,77 +174,10 @@ class _RealFile:
         os.close(self._fd)
 
 
-class RealFiles:
+class RealFiles(Files):
+    """The machine's own disk."""
+
     wal_pages = WAL_PAGES
-
-    def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
-        connection = sqlite3.connect(
-            f"{path.resolve().as_uri()}?mode={mode}",
-            uri=True,
-            isolation_level=None,
-            check_same_thread=False,
-            cached_statements=STATEMENTS_MAX,
-            timeout=BUSY_TIMEOUT_S,
-        )
-        connection.execute("PRAGMA wal_autocheckpoint = 0")
-        return connection
-
-    def abandon(self, connection: sqlite3.Connection, path: Path) -> None:
-        """Close a read-only connection last, since it makes no checkpoint."""
-        try:
-            last = self.connect(path, "ro")
-            last.execute("BEGIN")
-            last.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        except sqlite3.Error:
-            _LEFT_OPEN.append(connection)
-            return
-        connection.close()
-        last.close()
-
-    def open(self, path: Path, *, create: bool = False) -> DataFile:
-        flags = os.O_CREAT | os.O_TRUNC if create else 0
-        return _RealFile(os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600))
-
-    def lock(self, path: Path) -> Lock:
-        return OwnerLock(path)
-
-    def identity(self, path: Path) -> int:
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            return path.stat().st_ino
-        return 0
-
-    def size(self, path: Path) -> int:
-        return path.stat().st_size
-
-    def free_bytes(self, path: Path) -> int:
-        found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
-
-    def make_directory(self, path: Path) -> None:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-
-    def network(self, path: Path) -> str:
-        return _network(path.parent)
-
-    def held_elsewhere(self, path: Path) -> str:
-        holder = held_elsewhere(path)
-        return f"process {holder.pid}" if holder else ""
-
-    def sync_directory(self, path: Path) -> None:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-
-    def rename(self, source: Path, target: Path) -> None:
-        source.rename(target)
-
-    def remove(self, path: Path) -> None:
-        path.unlink(missing_ok=True)
-
-    def new_uuid(self) -> str:
-        return uuid.uuid4().hex
 
 
 @functools.lru_cache(maxsize=256)

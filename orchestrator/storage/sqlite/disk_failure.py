@@ -214,16 +214,15 @@ class ReservedSpace:
         """Allocate the file, also where it exists: a copied data directory may lack its blocks."""
         if not self._size:
             return True
-        file = self._files.open(self._path, create=not self._files.identity(self._path))
-        try:
-            file.allocate(self._size)
-        except OSError as error:
-            if error.errno not in _NO_ROOM:
-                raise
-        else:
-            return True
-        finally:
-            file.close()
+        is_new = not self._files.identity(self._path)
+        with closing(self._files.open(self._path, create=is_new)) as file:
+            try:
+                file.allocate(self._size)
+            except OSError as error:
+                if error.errno not in _NO_ROOM:
+                    raise
+            else:
+                return True
         self._files.remove(self._path)
         return False
 
@@ -257,9 +256,7 @@ def name_cause(files: Files, path: Path, error: BaseException) -> bool:
 
 def _try_write(files: Files, path: Path) -> None:
     """Write a scratch file beside the database, to get the errno that SQLite does not report."""
-    sizes = [
-        files.size(one) for one in (path, path.with_name(path.name + "-wal")) if files.identity(one)
-    ]
+    sizes = [files.size(one) for one in (path, _beside(path, "-wal")) if files.identity(one)]
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     if resource.RLIM_INFINITY != limit < max(sizes, default=0) + _TRIED_BYTES:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))

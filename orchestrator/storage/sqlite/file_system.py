@@ -18,70 +18,6 @@ from typing import Final, NamedTuple
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.storage.processes import boot_id
 
-UNSAFE: Final = frozenset(
-    {
-        # Network file systems.
-        "nfs",
-        "nfs3",
-        "nfs4",
-        "cifs",
-        "smb",
-        "smb2",
-        "smb3",
-        "smbfs",
-        "ncp",
-        "ncpfs",
-        "afs",
-        "openafs",
-        "kafs",
-        "coda",
-        "ceph",
-        "glusterfs",
-        "lustre",
-        "gpfs",
-        "mmfs",
-        "beegfs",
-        "fhgfs",
-        "panfs",
-        "pvfs2",
-        "orangefs",
-        "wekafs",
-        "davfs",
-        # Folders that a virtual machine or Docker Desktop shares with its host.
-        "9p",
-        "v9fs",
-        "virtiofs",
-        "vboxsf",
-        "vmhgfs",
-        "prl_fs",
-        "drvfs",
-        "grpcfuse",
-        "osxfs",
-        "fakeowner",
-        # File systems in user space that reach a server.
-        "fuse",
-        "fuse.ceph-fuse",
-        "fuse.gcsfuse",
-        "fuse.glusterfs",
-        "fuse.rclone",
-        "fuse.s3fs",
-        "fuse.sshfs",
-        "fuse.grpcfuse",
-        "fuse.osxfs",
-        "fuse.vmhgfs-fuse",
-    }
-)
-LOCAL_IN_USER_SPACE: Final = frozenset(
-    {
-        "fuse.fuse-overlayfs",
-        "fuse.gocryptfs",
-        "fuse.encfs",
-        "fuse.securefs",
-        "fuse.bindfs",
-        "fuse.ntfs-3g",
-        "fuse.exfat",
-    }
-)
 # The kernel's numbers, from statfs(2): some mounts have a type name that says nothing.
 _BY_MAGIC: Final = {
     0x6969: "nfs",
@@ -103,6 +39,30 @@ _BY_MAGIC: Final = {
     0xBACBACBC: "vmhgfs",
     0x7C7C6673: "prl_fs",
 }
+UNSAFE: Final = frozenset(
+    {
+        *_BY_MAGIC.values(),
+        # Other network file systems
+        *("nfs3", "nfs4", "smb3", "smbfs", "ncpfs", "openafs", "glusterfs", "mmfs", "fhgfs"),
+        *("pvfs2", "wekafs", "davfs"),
+        # Folders that a virtual machine or Docker Desktop shares with its host
+        *("v9fs", "virtiofs", "drvfs", "grpcfuse", "osxfs", "fakeowner"),
+        # File systems in user space that reach a server
+        *("fuse", "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs"),
+        *("fuse.sshfs", "fuse.grpcfuse", "fuse.osxfs", "fuse.vmhgfs-fuse"),
+    }
+)
+LOCAL_IN_USER_SPACE: Final = frozenset(
+    {
+        "fuse.fuse-overlayfs",
+        "fuse.gocryptfs",
+        "fuse.encfs",
+        "fuse.securefs",
+        "fuse.bindfs",
+        "fuse.ntfs-3g",
+        "fuse.exfat",
+    }
+)
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 _OPTIONAL_FIELDS: Final = 6
 REMEDY: Final = (

@@ -50,9 +50,7 @@ def mark_path(database: Path) -> Path:
 def read_mark(path: Path, files: Files = REAL_FILES) -> tuple[str, int]:
     """The database's uuid and number of commits, from its mark file.
 
-    Raises:
-        OSError: it is missing or unreadable; definite.
-        ValueError: neither slot is valid; definite.
+    Raises OSError if that is missing or unreadable, and ValueError if neither slot is valid.
     """
     with closing(files.open(path)) as file:
         uuid, sequence, _ = _newest_slot(file)
@@ -83,23 +81,14 @@ def _encode(uuid: str, sequence: int) -> bytes:
 
 
 def _newest_slot(file: DataFile) -> tuple[str, int, int]:
-    content = file.read(_FILE_BYTES, 0)
-    found = [
-        (slot[1], slot[0], index)
-        for index in (0, 1)
-        if (slot := _decode(content, index * _SLOT_STRIDE))
-    ]
+    content, found = file.read(_FILE_BYTES, 0), []
+    for index in (0, 1):
+        slot = content[index * _SLOT_STRIDE :][: _SLOT.size]
+        if len(slot) == _SLOT.size:
+            magic, uuid, sequence, crc = _SLOT.unpack(slot)
+            if magic == _MAGIC and zlib.crc32(slot[:-4]) == crc:
+                found.append((sequence, uuid.decode(), index))
     if not found:
         raise ValueError("neither slot of the mark is valid")
     sequence, uuid, index = max(found)
     return uuid, sequence, index
-
-
-def _decode(content: bytes, offset: int) -> tuple[str, int] | None:
-    slot = content[offset : offset + _SLOT.size]
-    if len(slot) < _SLOT.size:
-        return None
-    magic, uuid, sequence, crc = _SLOT.unpack(slot)
-    if magic != _MAGIC or zlib.crc32(slot[:-4]) != crc:
-        return None
-    return uuid.decode(), sequence

@@ -66,31 +66,18 @@ def refuse_newer(path: Path, schema: int, migrations: tuple[Migration, ...]) -> 
 
 
 def check_readable(
-    connection: sqlite3.Connection,
-    path: Path,
-    migrations: tuple[Migration, ...],
-    *,
-    oldest: int | None = None,
+    path: Path, schema: object, migrations: tuple[Migration, ...], oldest: int
 ) -> None:
-    """Close the connection and raise E_STORE_REFUSED if this program cannot read its schema.
-
-    Readers never migrate. They accept the schemas from `oldest` on, by default only the newest.
-    """
-    row = connection.execute("SELECT value FROM meta WHERE name = 'schema'").fetchone()
-    schema = row[0] if row else None
-    try:
-        if type(schema) is not int:
-            raise incompatible(path, f"it is damaged: its meta value 'schema' is {schema!r}")
-        refuse_newer(path, schema, migrations)
-        if schema < (schema_after(migrations) if oldest is None else oldest):
-            raise incompatible(
-                path,
-                f"its schema {schema} is older than this program's {schema_after(migrations)}: "
-                "`raytx up` brings it up to date, and nothing is lost by that",
-            )
-    except DefiniteError:
-        connection.close()
-        raise
+    """Raise E_STORE_REFUSED unless a reader, which never migrates, accepts this schema."""
+    if type(schema) is not int:
+        raise incompatible(path, f"it is damaged: its meta value 'schema' is {schema!r}")
+    refuse_newer(path, schema, migrations)
+    if schema < oldest:
+        raise incompatible(
+            path,
+            f"its schema {schema} is older than this program's {schema_after(migrations)}: "
+            "`raytx up` brings it up to date, and nothing is lost by that",
+        )
 
 
 def incompatible(path: Path, reason: str) -> DefiniteError:

@@ -8,11 +8,10 @@ from typing import Any
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
-from raytx.orchestrator.storage.sqlite.migrations import check_readable
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, check_readable
 from raytx.orchestrator.storage.sqlite.schema import (
     LOG_MIGRATIONS,
     READABLE_LOG_SCHEMA,
-    READABLE_SCHEMA,
     STORE_MIGRATIONS,
 )
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
@@ -75,15 +74,22 @@ class SqliteSnapshot(SqliteSql, Snapshot):
 
 
 class SqliteLogSnapshot(SqliteSnapshot):
+    def __init__(
+        self, path: Path, files: Files = REAL_FILES, *, oldest: int = READABLE_LOG_SCHEMA
+    ) -> None:
+        self._oldest = oldest
+        super().__init__(path, files)
+
     def _check(self) -> None:
         if self.meta.get("kind") != LOG_KIND:
             raise self.damaged(f"it is not a transaction log but {self.meta.get('kind')!r}")
-        check_readable(self.connection, self._path, LOG_MIGRATIONS, oldest=READABLE_LOG_SCHEMA)
+        check_readable(self._path, self.meta.get("schema"), LOG_MIGRATIONS, self._oldest)
 
 
 class SqliteServiceSnapshot(SqliteSnapshot):
     def _check(self) -> None:
-        check_readable(self.connection, self._path, STORE_MIGRATIONS, oldest=READABLE_SCHEMA)
+        # Migrations have only added indexes and tables
+        check_readable(self._path, self.meta.get("schema"), STORE_MIGRATIONS, FIRST_SCHEMA)
         self.connection.text_factory = _text
 
 

@@ -170,8 +170,6 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
 ) WITHOUT ROWID"""
     ),
 )
-# The oldest schema that can be read without a migration: later ones added indexes and tables
-READABLE_SCHEMA: Final = 1
 
 
 def create_log(path: Path, files: Files = REAL_FILES) -> str:

@@ -91,7 +91,7 @@ def items(path: Path) -> list[tuple[object, ...]]:
 
 def schema_of(path: Path) -> int:
     with closing(open_reader(path)) as reader:
-        return int(reader.execute("SELECT value FROM meta WHERE name = 'schema'").fetchone()[0])
+        return reader.execute("SELECT value FROM meta WHERE name = 'schema'").fetchone()[0]
 
 
 def test_an_older_database_is_migrated_when_it_is_opened(old: Path) -> None:
@@ -153,7 +153,7 @@ def test_a_reader_migrates_nothing_and_says_who_does(old: Path) -> None:
     with pytest.raises(
         DefiniteError, match=r"its schema 1 is older than this program's 3: `raytx up` brings it"
     ):
-        check_readable(open_reader(old), old, THIRD)
+        check_readable(old, schema_of(old), THIRD, oldest=3)
     assert schema_of(old) == 1
 
 
@@ -164,7 +164,7 @@ def test_a_damaged_number_is_refused(old: Path, value: str) -> None:
     with pytest.raises(DefiniteError, match="meta value 'schema' is"):
         OwnedDatabase(old, "shop", "run", migrations=THIRD)
     with pytest.raises(DefiniteError, match=r"meta value 'schema' is|older than this program's"):
-        check_readable(open_reader(old), old, THIRD)
+        check_readable(old, schema_of(old), THIRD, oldest=3)
 
 
 def test_on_a_full_disk_a_migration_uses_the_reserved_space(old: Path) -> None:
