@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -19,17 +18,23 @@ from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_se
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.orchestrator.deploy.record import (
-    POLL_S,
     START_S_MAX,
     STATUS_S,
     STOP_S_MAX,
     RecordWatch,
     actor_names,
+    poll,
     unreachable,
     wait_for_deployment,
 )
 from raytx.orchestrator.deploy.start_stop import bring_up
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+)
 from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import Call
 from raytx.orchestrator.runtime.app import App, load_app, same_app
@@ -178,8 +183,6 @@ class Deployment:
         current = self._watch.running()
         if current is not None and current.gateway is not None and current != self.record:
             self.update(current)
-        if self.record.gateway is None:
-            return [None] * len(requests)
         return ask(self.record.gateway, requests, timeout_s)
 
 
@@ -220,23 +223,21 @@ def attach_or_start(
             refused += 1
             if error.code != ErrorCode.DATA_DIR_IN_USE or refused == ATTEMPTS_MAX:
                 raise
-        _wait_while_taken(place)
+        poll(place.is_taken, lambda is_taken: not is_taken or bool(place.running()), START_S_MAX)
 
 
 def _attach(place: Place, *, used: bool) -> Deployment:
     record = wait_for_deployment(place)
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"another version of raytx runs on {place.data} (protocol {record.protocol}, this "
             f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
-            "this one (`raytx down`, `raytx up`)",
+            "this one (`raytx down`, `raytx up`)"
         )
     if record.gateway.path and not is_local(record.owner):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"the deployment on {place.data} runs on {record.host} with a private Ray head: run "
-            "this there, or start it on a cluster (`raytx down`, `raytx up --address auto`)",
+            "this there, or start it on a cluster (`raytx down`, `raytx up --address auto`)"
         )
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     add_deployed_code(place, record.app)
@@ -248,9 +249,7 @@ def _find(place: Place, app_path: str | None) -> Deployment | None:
     if record is None:
         return None
     if app_path is not None and not same_app(app_path, record.app):
-        raise DefiniteError(
-            ErrorCode.CONFIG, f"app: {record.app!r} runs on {place.data}, not {app_path!r}"
-        )
+        raise config_error(f"app: {record.app!r} runs on {place.data}, not {app_path!r}")
     try:
         return _attach(place, used=True)
     except IndefiniteError:
@@ -270,9 +269,8 @@ def _start(
     last = place.record()
     app_path = app_path or (last.app if last else None)
     if app_path is None:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"app: nothing ever ran on {place.data}: give the app as package.module:attribute",
+        raise config_error(
+            f"app: nothing ever ran on {place.data}: give the app as package.module:attribute"
         )
     code = "" if app else add_deployed_code(place, app_path)
     app = app or load_app(app_path)
@@ -283,9 +281,3 @@ def _start(
     # Otherwise the process stays a zombie when it has ended
     threading.Thread(target=supervisor.wait, name="raytx-supervisor", daemon=True).start()
     return Deployment(place, record, app, owned=True)
-
-
-def _wait_while_taken(place: Place) -> None:
-    until_s = time.monotonic() + START_S_MAX
-    while place.is_taken() and place.running() is None and time.monotonic() < until_s:
-        time.sleep(POLL_S)

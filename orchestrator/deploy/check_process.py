@@ -12,11 +12,12 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code, start_importer
+from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
+from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.orchestrator.deploy.deploy_check import (
     NextRequests,
     check_app,
@@ -27,7 +28,7 @@ from raytx.orchestrator.deploy.deploy_check import (
     stored_definitions,
     unfinished_in,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.import_path import code_path
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -98,16 +99,6 @@ class _Task(msgspec.Struct):
     after: str = ""
 
 
-class _Report(msgspec.Struct, omit_defaults=True):
-    """A line from the child process; the last one says where it stopped."""
-
-    transaction: str = ""
-    is_done: bool = False
-    code: str = ""
-    message: str = ""
-    is_definite: bool = True
-
-
 def _run(
     task: _Task, entries: Sequence[str], deployed: Sequence[str], progress: Callable[[str], None]
 ) -> None:
@@ -121,38 +112,31 @@ def _run(
 
 def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> str:
     """Return the transaction on which the process hung or crashed; "" if it did all its work."""
-    last = b"{}"
-    process, pipe = start_importer(
-        __spec__.name, [msgspec.json.encode(task).decode()], entries, deployed
-    )
+    started, arguments = [""], [msgspec.json.encode(task).decode()]
+    process, pipe = start_importer(__spec__.name, arguments, entries, deployed)
     with process, pipe:
         try:
-            for line in pipe:
-                last = line
+            if read_result(pipe, started.append) is not None:
+                return ""
         except BaseException:
             process.kill()
             raise
-    report = msgspec.json.decode(last, type=_Report)
-    if report.code:
-        kind = DefiniteError if report.is_definite else IndefiniteError
-        raise kind(ErrorCode(report.code), report.message)
-    if not report.is_done and not report.transaction:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+    if not started[-1]:
+        raise config_error(
             "app: the process that checks it against open transactions ended with exit code "
-            f"{process.returncode}: see above",
+            f"{process.returncode}: see above"
         )
-    return report.transaction
+    return started[-1]
 
 
-def _main(pipe: int, task: _Task) -> None:
+def _main(task: _Task, pipe: int) -> None:
     os.set_inheritable(pipe, False)
+    reporter = Reporter(pipe)
     try:
-        _work(task, partial(_starting, pipe))
-        _report(pipe, is_done=True)
+        _work(task, partial(_starting, reporter))
+        reporter.result()
     except RaytxError as error:
-        is_definite = isinstance(error, DefiniteError)
-        _report(pipe, code=error.code, message=error.message, is_definite=is_definite)
+        reporter.error(error)
     # Threads that the app has started must not keep the process alive
     os._exit(0)
 
@@ -173,15 +157,11 @@ def _work(task: _Task, starting: Callable[[str], None]) -> None:
             check_app(place, app, definitions, previous, after=task.after, starting=starting)
 
 
-def _starting(pipe: int, transaction: str) -> None:
-    _report(pipe, transaction=transaction)
+def _starting(reporter: Reporter, transaction: str) -> None:
+    reporter.progress(transaction)
     # The signal's default action ends the process even in a loop that holds the GIL
     signal.setitimer(signal.ITIMER_REAL, TRANSACTION_S_MAX if transaction else 0)
 
 
-def _report(pipe: int, **fields: Any) -> None:
-    os.write(pipe, msgspec.json.encode(_Report(**fields)) + b"\n")
-
-
 if __name__ == "__main__":
-    _main(int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=_Task))
+    _main(msgspec.json.decode(sys.argv[1], type=_Task), int(sys.argv[2]))

@@ -15,7 +15,6 @@ import importlib.util
 import io
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import zipfile
@@ -23,12 +22,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
-from typing import BinaryIO
 
 import msgspec
 
+from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
-from raytx.orchestrator.import_path import CODE_MANIFEST, CODE_PATH, code_path, is_installed
+from raytx.orchestrator.import_path import CODE_MANIFEST, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place, directory_errors
 
@@ -160,56 +159,19 @@ class CodeCopier:
 
     def wait(self) -> DeployedCode:
         """Return the manifest once the copy is complete, or raise the child's `DefiniteError`."""
-        with self._answer:
-            encoded = self._answer.read()
-        code = self._process.wait()
-        if not encoded:
+        digest, code = read_result(self._answer), self._process.wait()
+        if digest is None:
             raise config_error(
                 f"app: the process that imports it ended with exit code {code}: see above"
             )
-        answer = msgspec.json.decode(encoded, type=_Answer)
-        if answer.error:
-            raise DefiniteError(ErrorCode(answer.error), answer.message)
-        found = read_code(self._data_dir, answer.digest)
+        found = read_code(self._data_dir, digest)
         assert found is not None
         return found
 
     def close(self) -> None:
-        if self._process.poll() is None:
-            self._process.kill()
-            self._process.wait()
+        self._process.kill()
+        self._process.wait()
         self._answer.close()
-
-
-def start_importer(
-    module: str, arguments: Sequence[str], entries: Sequence[str], deployed: Sequence[str] = ()
-) -> tuple[subprocess.Popen[bytes], BinaryIO]:
-    """Run a module in a process that imports from `deployed` first, then from `entries`.
-
-    The module answers on a pipe, because the app may print while it is imported. It gets the file
-    descriptor as its first argument. Returns the process and the reading end.
-    """
-    inherited = [
-        entry
-        for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep)
-        if entry not in {"", *code_path()}
-    ]
-    environment = os.environ | {
-        CODE_PATH: os.pathsep.join(deployed),
-        "PYTHONPATH": os.pathsep.join(dict.fromkeys([*entries, *inherited])),
-    }
-    reading, writing = os.pipe()
-    command = [sys.executable, "-P", "-m", module, str(writing), *arguments]
-    try:
-        process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
-            command, env=environment, pass_fds=(writing,), stdin=subprocess.DEVNULL, stdout=2
-        )
-    except BaseException:
-        os.close(reading)
-        raise
-    finally:
-        os.close(writing)
-    return process, os.fdopen(reading, "rb")
 
 
 def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> DeployedCode:
@@ -217,36 +179,24 @@ def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> Deplo
 
     On a cluster, `working_dir` is the folder to copy instead, or "" to copy nothing.
 
-    Raises:
-        DefiniteError: E_DATA_DIR if the copy cannot be written; E_CONFIG if the folder is too
-            large.
+    Raises E_DATA_DIR if the copy cannot be written, and E_CONFIG if the folder is too large.
     """
     if working_dir is None:
         projects = _projects(data_dir.resolve(), sys.modules)
     else:
         projects = [_whole_folder(Path(working_dir), data_dir.resolve())] if working_dir else []
-    draft = None
+    folder = data_dir / FOLDER
     try:
-        folder = data_dir / FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
-        draft = Path(tempfile.mkdtemp(prefix=_DRAFT, dir=folder))
-        code = _write(draft, projects, app, working_dir)
-        _publish(draft, folder / code.digest, code.links)
+        with tempfile.TemporaryDirectory("", _DRAFT, folder, ignore_cleanup_errors=True) as draft:
+            code = _write(Path(draft), projects, app, working_dir)
+            _publish(Path(draft), folder / code.digest, code.links)
     except OSError as error:
         raise DefiniteError(
             ErrorCode.DATA_DIR,
             f"data directory {data_dir}: the app's code cannot be copied there ({error})",
         ) from None
-    finally:
-        if draft is not None:
-            shutil.rmtree(draft, ignore_errors=True)
     return code
-
-
-class _Answer(msgspec.Struct):
-    digest: str = ""
-    error: str = ""
-    message: str = ""
 
 
 class _Project:
@@ -352,12 +302,9 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
         top = _top_of_project(entry)
         tree = projects.setdefault(top, _Project(top, f"{len(projects)}/{top.name}", data_dir))
         for file in tree.add(entry, name):
-            named = {one for one in _names_in(file) if one not in known}
-            more = {
-                place
-                for one in named
-                if (place := _find_module(one, {entry for entry, _ in found}))
-            } - found
+            entries = {entry for entry, _ in found}
+            named = (_find_module(one, entries) for one in _names_in(file) - known)
+            more = set(filter(None, named)) - found
             found |= more
             waiting += sorted(more)
     for tree in projects.values():
@@ -388,22 +335,13 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
 def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
     """Yield entry and name of every top-level module and package that is not installed."""
     for key, module in list(modules.items()):
-        if (
-            "." in key
-            or key == "__main__"
-            or getattr(module, "__name__", _OWN).partition(".")[0] == _OWN
-        ):
+        is_own = getattr(module, "__name__", _OWN).partition(".")[0] == _OWN
+        if "." in key or key == "__main__" or is_own:
             continue
         file = getattr(module, "__file__", None)
-        paths = [Path(path) for path in getattr(module, "__path__", [])] or (
-            [Path(file)] if file else []
-        )
-        for path in paths:
-            if (
-                path.exists()
-                and path.name.partition(".")[0] == key
-                and not is_installed(path.parent)
-            ):
+        for path in map(Path, list(getattr(module, "__path__", [])) or filter(None, [file])):
+            is_named = path.exists() and path.name.partition(".")[0] == key
+            if is_named and not is_installed(path.parent):
                 yield path.parent, key
 
 
@@ -473,9 +411,8 @@ def _write(
         # Sagas that are installed on the nodes change without a file of the copy
         digest.update(msgspec.json.encode(code.sagas))
     code = msgspec.structs.replace(code, digest=digest.hexdigest()[:12])
-    manifest = os.open(draft / CODE_MANIFEST, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(manifest, "wb") as file:
-        file.write(msgspec.json.format(msgspec.json.encode(code), indent=2) + b"\n")
+    manifest = msgspec.json.format(msgspec.json.encode(code), indent=2) + b"\n"
+    _create(draft / CODE_MANIFEST, manifest)
     return code
 
 
@@ -494,12 +431,13 @@ def _copy(source: Path, target: Path) -> CopiedFile:
     with source.open("rb") as file:
         found, data = os.fstat(file.fileno()), file.read()
     _create_parents(target)
-    fd = os.open(
-        target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o700 if found.st_mode & 0o100 else 0o600
-    )
-    with os.fdopen(fd, "wb") as copy:
-        copy.write(data)
+    _create(target, data, 0o700 if found.st_mode & 0o100 else 0o600)
     return CopiedFile(str(source), hashlib.sha256(data).hexdigest(), len(data), found.st_mtime_ns)
+
+
+def _create(target: Path, data: bytes, mode: int = 0o600) -> None:
+    target.touch(mode, exist_ok=False)
+    target.write_bytes(data)
 
 
 def _create_parents(target: Path) -> None:
@@ -539,15 +477,12 @@ def _is_changed(file: CopiedFile) -> bool:
         return True
 
 
-def _main(pipe: str, data: str, app_path: str, working_dir: str | None = None) -> None:
+def _main(reporter: Reporter, data: str, app_path: str, working_dir: str | None = None) -> None:
     try:
-        answer = _Answer(copy_code(Path(data), load_app(app_path), working_dir).digest)
+        reporter.result(copy_code(Path(data), load_app(app_path), working_dir).digest)
     except RaytxError as error:
-        answer = _Answer(error=error.code, message=error.message)
-    # The process that waits for the answer may have ended
-    with suppress(OSError), os.fdopen(int(pipe), "wb") as file:
-        file.write(msgspec.json.encode(answer))
+        reporter.error(error)
 
 
 if __name__ == "__main__":
-    _main(*sys.argv[1:])
+    _main(Reporter(int(sys.argv[-1])), *sys.argv[1:-1])

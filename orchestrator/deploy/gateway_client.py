@@ -9,7 +9,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import suppress
 
 import msgspec
 
@@ -31,7 +31,12 @@ from raytx.orchestrator.rpc.framing import (
 )
 from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, Call
 from raytx.orchestrator.rpc.server import is_same_user
-from raytx.orchestrator.rpc.transport import CALL_S_MAX, call_until_answered
+from raytx.orchestrator.rpc.transport import (
+    CALL_S_MAX,
+    SharedCall,
+    call_until_answered,
+    retrieve_exception,
+)
 from raytx.orchestrator.storage.place import Address, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
 
@@ -69,7 +74,7 @@ class GatewayTransport:
         self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
         self._tell_connected = connected
         self._session: Session | None = None
-        self._connecting: asyncio.Task[Session] | None = None
+        self._connecting = SharedCall(self._connect)
         self._rejoining: asyncio.Task[None] | None = None
         self._presence: asyncio.Task[bytes] | None = None
         self._absent_since_s = 0.0
@@ -82,10 +87,7 @@ class GatewayTransport:
         """Return an open connection; if this raises E_UNREACHABLE, nothing was sent."""
         if self._session is not None and self._session.open:
             return self._session
-        if self._connecting is None:
-            self._connecting = asyncio.get_running_loop().create_task(self._connect())
-            self._connecting.add_done_callback(self._connected)
-        return await asyncio.shield(self._connecting)
+        return await self._connecting.result()
 
     async def enter(self) -> None:
         """Connect early; raises E_UNREACHABLE if the deployment is stopping or restarting."""
@@ -96,18 +98,17 @@ class GatewayTransport:
         self._closed = True
         ends = False
         if self._session is not None and self._session.open and self._presence is not None:
-            try:
+            with suppress(IndefiniteError, TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
                     ends = msgspec.msgpack.decode(await self._session.call("leave", os.getpid()))
-            except (IndefiniteError, TimeoutError):
-                pass
         self.close()
         return ends
 
     def close(self) -> None:
         """Close the connection; the outcome of calls in flight remains unknown."""
         self._closed = True
-        for task in (self._connecting, self._rejoining, self._presence):
+        self._connecting.cancel()
+        for task in (self._rejoining, self._presence):
             if task is not None:
                 task.cancel()
         if self._session is not None:
@@ -124,7 +125,7 @@ class GatewayTransport:
                     await self._register(session)
         except (OSError, TimeoutError) as error:
             what = silence_of(record, f"the deployment on {self._place.data}")
-            raise _unreachable(f"{what} ({error})") from None
+            raise unreachable_error(f"{what} ({error})") from None
         restarted = record.run != self._record.run
         self._record, self._session, self._absent_since_s = record, session, 0.0
         if restarted:
@@ -135,7 +136,7 @@ class GatewayTransport:
     async def _register(self, session: Session) -> None:
         """Keep an embedded deployment alive while this connection is open."""
         self._presence = asyncio.get_running_loop().create_task(session.call("stay", os.getpid()))
-        self._presence.add_done_callback(_retrieve_exception)
+        self._presence.add_done_callback(retrieve_exception)
         try:
             # Let the task send its request first
             await asyncio.sleep(0)
@@ -147,21 +148,21 @@ class GatewayTransport:
             raise
         if self._presence.done():
             session.end()
-            raise _unreachable(f"the deployment on {self._place.data} is about to end")
+            raise unreachable_error(f"the deployment on {self._place.data} is about to end")
 
     def _running(self) -> DeploymentRecord:
         """Return the record of the serving deployment, or raise E_UNREACHABLE."""
         try:
             record = self._watch.running()
         except RaytxError as error:
-            raise _unreachable(error.message) from None
+            raise unreachable_error(error.message) from None
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
-            raise _unreachable(f"no deployment serves on {self._place.data}")
+            raise unreachable_error(f"no deployment serves on {self._place.data}")
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
             text = f"another version of raytx runs on {self._place.data} now: restart this program"
             self._ended(text)
-            raise _unreachable(text)
+            raise unreachable_error(text)
         return record
 
     def _note_absence(self, *, restarts: bool) -> None:
@@ -184,10 +185,6 @@ class GatewayTransport:
                 path,
                 path,
             )
-
-    def _connected(self, connecting: asyncio.Task[Session]) -> None:
-        self._connecting = None
-        _retrieve_exception(connecting)
 
     def _lost(self) -> None:
         if not self._closed and (self._session is None or not self._session.open):
@@ -214,15 +211,18 @@ def silence_of(record: DeploymentRecord, name: str) -> str:
 
 
 def ask(
-    address: Address, requests: Sequence[tuple[str, Payload]], timeout_s: float
+    address: Address | None, requests: Sequence[tuple[str, Payload]], timeout_s: float
 ) -> list[bytes | None]:
     """Call a gateway's methods concurrently, from a thread without an event loop.
 
     The result is None for each call that timed out or raised an error.
     """
+    if address is None:
+        return [None] * len(requests)
     answers: dict[int, bytes] = {}
     until_s = time.monotonic() + timeout_s
-    try:
+    # Return the answers that came before an error
+    with suppress(OSError, FrameError):
         family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         with socket.socket(socket.AF_UNIX if address.path else family) as sock:
             sock.settimeout(timeout_s)
@@ -233,9 +233,6 @@ def ask(
             for number, (method, payload) in enumerate(requests):
                 sock.sendall(frame(Request(number, method, payload)))
             _read(sock, len(requests), answers, until_s)
-    except (OSError, FrameError):
-        # Return the answers that came
-        pass
     return [answers.get(number) for number in range(len(requests))]
 
 
@@ -254,7 +251,7 @@ class GatewayPort:
                 session = await self._transport.session()
                 return await session.call("call", encode(Call(self._actor, self._method, payload)))
         except TimeoutError:
-            raise _unreachable(f"{self._actor} did not answer in time") from None
+            raise unreachable_error(f"{self._actor} did not answer in time") from None
 
 
 def _read(sock: socket.socket, count: int, answers: dict[int, bytes], until_s: float) -> None:
@@ -269,13 +266,3 @@ def _read(sock: socket.socket, count: int, answers: dict[int, bytes], until_s: f
             left -= 1
             if response.done:
                 answers[response.number] = response.answer
-
-
-def _retrieve_exception(task: asyncio.Task[Any]) -> None:
-    if not task.cancelled():
-        # Those who wait for the task have the exception too; retrieve it here in case nobody does
-        task.exception()
-
-
-def _unreachable(why: str) -> IndefiniteError:
-    return unreachable_error(why)

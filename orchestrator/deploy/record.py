@@ -2,12 +2,14 @@
 
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.telemetry.event_log import log_event
 
 START_S_MAX = 120.0
 RELOAD_S_MAX = 180.0
@@ -16,6 +18,8 @@ KILL_S_MAX = 5.0
 STATUS_S = 5.0
 # Between two reads of `deployment.json`: there is no event when another process changes it
 POLL_S = 0.05
+
+T = TypeVar("T")
 
 
 class RecordWatch:
@@ -46,18 +50,24 @@ class RecordWatch:
             self._known = self._place.running()
 
 
+def poll(
+    read: Callable[[], T], is_done: Callable[[T], bool], wait_s: float, every_s: float = POLL_S
+) -> T:
+    """Read until the value is the awaited one or the time is up; returns the last value."""
+    until_s = time.monotonic() + wait_s
+    while not is_done(value := read()) and time.monotonic() < until_s:
+        time.sleep(every_s)
+    return value
+
+
 def wait_for_deployment(place: Place) -> DeploymentRecord:
     """Return the record once the deployment serves; raises E_UNREACHABLE if it does not."""
-    until_s = time.monotonic() + START_S_MAX
-    while True:
-        record = place.running()
-        if record is None:
-            raise unreachable_error(f"no deployment runs on {place.data}: start one (`raytx up`)")
-        if record.state == "serving":
-            return record
-        if time.monotonic() > until_s:
-            raise unreachable_error(f"the deployment on {place.data} is still starting")
-        time.sleep(POLL_S)
+    record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
+    if record is None:
+        raise unreachable_error(f"no deployment runs on {place.data}: start one (`raytx up`)")
+    if record.state != "serving":
+        raise unreachable_error(f"the deployment on {place.data} is still starting")
+    return record
 
 
 def actor_names(record: DeploymentRecord) -> list[str]:
@@ -77,3 +87,9 @@ def unreachable(name: str, why: str) -> dict[str, Any]:
         "restarts": None,
         "detail": why,
     }
+
+
+def log_serving(record: DeploymentRecord) -> None:
+    log_event("serving", status="serving", address=record.address, run=record.run)
+    for text in record.warnings:
+        log_event("exposed", level="WARNING", message=text)

@@ -1,6 +1,5 @@
 """`raytx down` and `raytx reload` for a supervisor on any machine, through the database."""
 
-import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -9,7 +8,7 @@ import psutil
 
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
-from raytx.orchestrator.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX
+from raytx.orchestrator.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX, poll
 from raytx.orchestrator.errors import RaytxError, config_error, unreachable_error
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
@@ -82,10 +81,7 @@ def _is_settled(state: LeaseState) -> bool:
 
 
 def _wait(place: PostgresPlace, is_done: Callable[[LeaseState], bool], wait_s: float) -> LeaseState:
-    until_s = time.monotonic() + wait_s
-    while not is_done(state := read_lease(place.url)) and time.monotonic() < until_s:
-        time.sleep(POLL_S)
-    return state
+    return poll(lambda: read_lease(place.url), is_done, wait_s, POLL_S)
 
 
 def _fence(place: PostgresPlace, record: DeploymentRecord) -> None:

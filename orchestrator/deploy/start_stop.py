@@ -1,23 +1,24 @@
 """Starts and stops a supervisor from another process, for `raytx up` and `raytx down`."""
 
-import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import TextIO
+from typing import BinaryIO
 
 import msgspec
 
 from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.deploy.child_process import Child, python_path, read_result, start_child
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
@@ -25,8 +26,6 @@ from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_loc
 USERS_S_MAX = 2.0
 LOG_BYTES_MAX = 10 * 1024 * 1024
 _TAIL_LINES = 5
-
-Supervisor = subprocess.Popen[bytes]
 
 
 def bring_up(
@@ -41,7 +40,7 @@ def bring_up(
     code: str = "",
     working_dir: str = "",
     progress: Callable[[str], None] = lambda _: None,
-) -> tuple[DeploymentRecord, Supervisor]:
+) -> tuple[DeploymentRecord, Child]:
     """Start a supervisor and wait until its deployment serves; see its options in `supervisor`.
 
     The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, it
@@ -62,13 +61,12 @@ def bring_up(
         embedded=embedded,
         code=code,
     )
-    supervisor, reading = _start(command, place, foreground=foreground)
-    try:
-        with os.fdopen(reading, encoding="utf-8") as pipe:
-            _await_serving(pipe, supervisor, place, progress, foreground=foreground)
-    except BaseException:
-        _give_up(supervisor)
-        raise
+    supervisor, pipe = _start([*command, "--report-fd"], place, foreground=foreground)
+    if not _await_serving(supervisor, pipe, progress):
+        status, why = supervisor.wait(), "" if foreground else _end_of_log(place)
+        raise unreachable_error(
+            f"the supervisor ended with exit code {status} before it served{why}"
+        )
     record = place.running()
     if record is None:
         raise unreachable_error(f"the deployment on {place.data} stopped right after it started")
@@ -92,14 +90,17 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
         IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
-    if record is not None and (record.on_cluster or not is_local(record.owner)):
-        from raytx.orchestrator.deploy.remote_control import stop_remotely  # noqa: PLC0415 - psycopg is an extra
-
-        refuse_embedded(place, record)
-        stop_remotely(place, progress)
-        return True
     if record is not None:
-        _end_supervisor(place, record, progress)
+        refuse_embedded(place, record)
+        if record.on_cluster or not is_local(record.owner):
+            from raytx.orchestrator.deploy.remote_control import stop_remotely  # noqa: PLC0415 - psycopg is an extra
+
+            stop_remotely(place, progress)
+            return True
+        progress(f"stopping supervisor {record.owner.pid}")
+        if not ask_to_end(record.owner, STOP_S_MAX):
+            progress(f"supervisor {record.owner.pid} does not exit: killing it")
+            end_process(record.owner, KILL_S_MAX)
     if not place.path.is_dir():
         return False
     lock = place.lock()
@@ -118,9 +119,7 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     """Raise E_DATA_DIR_IN_USE for an embedded deployment, naming the programs that use it."""
     if record.keeper:
         return
-    (answer,) = (
-        ask(record.gateway, [("users", 0)], USERS_S_MAX) if record.gateway is not None else (None,)
-    )
+    (answer,) = ask(record.gateway, [("users", 0)], USERS_S_MAX)
     pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else ""
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
@@ -129,38 +128,42 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     )
 
 
-def forward_signals(supervisor: Supervisor) -> int:
+def forward_signals(supervisor: Child) -> int:
     """Forward SIGTERM and SIGINT to a supervisor until it ends; returns its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: supervisor.terminate())
     return supervisor.wait()
 
 
-def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Supervisor, int]:
-    """Return the new process, and the reading end of the pipe that it reports to."""
-    entries = [*import_path(), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-    environment = supervisor_environment(os.environ, own_head="--address" not in command) | {
-        "PYTHONPATH": os.pathsep.join(dict.fromkeys(entry for entry in entries if entry))
-    }
-    with ExitStack() as always, ExitStack() as on_failure:
-        reading, writing = os.pipe()
-        always.callback(os.close, writing)
-        on_failure.callback(os.close, reading)
-        log = None
-        if not foreground:
-            log = os.open(_log_path(place), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-            always.callback(os.close, log)
-        supervisor = subprocess.Popen(  # noqa: S603 - this interpreter, this package
-            [*command, "--report-fd", str(writing)],
-            env=environment,
-            pass_fds=(writing,),
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=not foreground,
-        )
-        on_failure.pop_all()
-    return supervisor, reading
+def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Child, BinaryIO]:
+    environment = supervisor_environment(os.environ, own_head="--address" not in command)
+    environment["PYTHONPATH"] = python_path(import_path())
+    if foreground:
+        return start_child(command, environment)
+    with open(_log_path(place), "ab", opener=partial(os.open, mode=0o600)) as log:
+        return start_child(command, environment, stdout=log, stderr=log, start_new_session=True)
+
+
+def _await_serving(supervisor: Child, pipe: BinaryIO, progress: Callable[[str], None]) -> bool:
+    """Return False if the supervisor exits without a report; after an error it has exited too."""
+    try:
+        with pipe:
+            return read_result(pipe, progress) is not None
+    except BaseException as error:
+        # One that has reported an error is already cleaning up
+        if not isinstance(error, RaytxError):
+            supervisor.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            supervisor.wait(STOP_S_MAX)
+        supervisor.kill()
+        supervisor.wait()
+        raise
+
+
+def _end_of_log(place: Place) -> str:
+    path = _log_path(place)
+    lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
+    return f"; the end of {path}: {' | '.join(lines[-_TAIL_LINES:])}"
 
 
 def _log_path(place: Place) -> Path:
@@ -169,52 +172,3 @@ def _log_path(place: Place) -> Path:
     if path.is_file() and path.stat().st_size > LOG_BYTES_MAX:
         path.replace(path.with_suffix(".log.1"))
     return path
-
-
-def _await_serving(
-    pipe: TextIO,
-    supervisor: Supervisor,
-    place: Place,
-    progress: Callable[[str], None],
-    *,
-    foreground: bool,
-) -> None:
-    for message in map(json.loads, pipe):
-        if "progress" in message:
-            progress(message["progress"])
-        elif "error" in message:
-            with suppress(subprocess.TimeoutExpired):
-                # The supervisor is cleaning up
-                supervisor.wait(STOP_S_MAX)
-            kind = DefiniteError if message["definite"] else IndefiniteError
-            raise kind(message["error"], message["message"])
-        elif "serving" in message:
-            return
-    code = supervisor.wait()
-    why = "" if foreground else f"; the end of {_log_path(place)}: {_tail(_log_path(place))}"
-    raise unreachable_error(f"the supervisor ended with exit code {code} before it served{why}")
-
-
-def _tail(path: Path) -> str:
-    lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
-    return " | ".join(lines[-_TAIL_LINES:])
-
-
-def _give_up(supervisor: Supervisor) -> None:
-    """Stop a supervisor that failed to start or is no longer wanted; it cleans up itself."""
-    supervisor.terminate()
-    try:
-        supervisor.wait(STOP_S_MAX)
-    except subprocess.TimeoutExpired:
-        supervisor.kill()
-        supervisor.wait()
-
-
-def _end_supervisor(
-    place: Place, record: DeploymentRecord, progress: Callable[[str], None]
-) -> None:
-    refuse_embedded(place, record)
-    progress(f"stopping supervisor {record.owner.pid}")
-    if not ask_to_end(record.owner, STOP_S_MAX):
-        progress(f"supervisor {record.owner.pid} does not exit: killing it")
-        end_process(record.owner, KILL_S_MAX)

@@ -30,7 +30,7 @@ from raytx.orchestrator.rpc.framing import (
     frame,
 )
 from raytx.orchestrator.rpc.server import is_same_user, this_host
-from raytx.orchestrator.rpc.transport import ActorPort
+from raytx.orchestrator.rpc.transport import ActorPort, SharedCall
 from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -121,35 +121,25 @@ class _ActorConnection:
     def __init__(self, actor: str, endpoint: FallbackPort, refused: Counter[str]) -> None:
         self.actor, self._endpoint, self._refused = actor, endpoint, refused
         self._session: Session | None = None
-        self._connecting: asyncio.Task[Session | None] | None = None
+        self._connecting = SharedCall(self._connect)
         self._fallback_until_s = 0.0
 
     async def session(self) -> Session | None:
         """Return an open connection, or None if only the fallback can reach the actor now."""
         if self._session is not None and self._session.open:
             return self._session
-        if self._connecting is None:
-            if time.monotonic() < self._fallback_until_s:
-                return None
-            self._connecting = asyncio.get_running_loop().create_task(self._connect())
-            self._connecting.add_done_callback(self._connected)
-        return await asyncio.shield(self._connecting)
+        if time.monotonic() < self._fallback_until_s:
+            return None
+        return await self._connecting.result()
 
     def end(self) -> None:
-        if self._connecting is not None:
-            self._connecting.cancel()
+        self._connecting.cancel()
         self.end_session()
 
     def end_session(self) -> None:
         """Close an open connection, but not one that is being made."""
         if self._session is not None:
             self._session.end()
-
-    def _connected(self, connecting: asyncio.Task[Session | None]) -> None:
-        self._connecting = None
-        if not connecting.cancelled():
-            # Callers that waited have the exception too; retrieve it here in case there are none
-            connecting.exception()
 
     async def _connect(self) -> Session | None:
         address = ADDRESSES.decode(await self._endpoint.call(this_host()))

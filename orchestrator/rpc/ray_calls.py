@@ -6,7 +6,6 @@ connection broke: see `raytx.orchestrator.rpc.transport`.
 
 import asyncio
 from collections import Counter
-from functools import partial
 from typing import Any
 
 import ray
@@ -15,7 +14,7 @@ from ray.exceptions import RayError
 from raytx.orchestrator.core.settings import Transport
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.connection import SocketTransport
-from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort
+from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort, SharedCall
 
 
 class RayPort:
@@ -27,12 +26,12 @@ class RayPort:
     def __init__(
         self, namespace: str, actor: str, method: str, timeout_s: float | None = CALL_S_MAX
     ) -> None:
-        self._namespace = namespace
-        self._actor = actor
-        self._method = method
-        self.timeout_s = timeout_s
+        self._actor, self._method, self.timeout_s = actor, method, timeout_s
         self._bound: Any = None
-        self._lookup: asyncio.Future[Any] | None = None
+        # get_actor blocks while it asks the cluster's head
+        self._lookup = SharedCall(
+            lambda: asyncio.to_thread(ray.get_actor, actor, namespace=namespace)
+        )
 
     def __repr__(self) -> str:
         return f"RayPort({self._actor}.{self._method})"
@@ -40,7 +39,7 @@ class RayPort:
     async def call(self, payload: Any) -> bytes:
         try:
             if self._bound is None:
-                self._bound = await self._resolve()
+                self._bound = getattr(await self._lookup.result(), self._method)
             # Cheaper than wait_for, which creates a task
             async with asyncio.timeout(self.timeout_s):
                 return bytes(await self._bound.remote(payload))
@@ -49,18 +48,6 @@ class RayPort:
             raise unreachable_error(
                 f"{self._actor} did not answer ({type(error).__name__})"
             ) from None
-
-    async def _resolve(self) -> Any:
-        # get_actor blocks while it asks the cluster's head, so it runs in a thread, once for all
-        # calls that wait for it
-        if self._lookup is None:
-            find = partial(ray.get_actor, self._actor, namespace=self._namespace)
-            self._lookup = asyncio.get_running_loop().run_in_executor(None, find)
-            self._lookup.add_done_callback(self._looked_up)
-        return getattr(await asyncio.shield(self._lookup), self._method)
-
-    def _looked_up(self, _lookup: asyncio.Future[Any]) -> None:
-        self._lookup = None
 
 
 class RayTransport:

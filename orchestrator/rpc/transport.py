@@ -6,7 +6,7 @@ and the caller retries.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -65,6 +65,34 @@ class MakePort(Protocol):
 
     def close(self) -> None:
         """Close all connections; the outcome of calls in flight stays unknown."""
+
+
+class SharedCall(Generic[T]):
+    """Makes one call for all who wait for it at the same time; none of them can cancel it."""
+
+    def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
+        self._call = call
+        self._running: asyncio.Future[T] | None = None
+
+    async def result(self) -> T:
+        if self._running is None:
+            self._running = asyncio.ensure_future(self._call())
+            self._running.add_done_callback(self._ended)
+        return await asyncio.shield(self._running)
+
+    def cancel(self) -> None:
+        if self._running is not None:
+            self._running.cancel()
+
+    def _ended(self, running: asyncio.Future[T]) -> None:
+        self._running = None
+        retrieve_exception(running)
+
+
+def retrieve_exception(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging an exception that nobody is waiting for any more."""
+    if not future.cancelled():
+        future.exception()
 
 
 class RemoteLog:

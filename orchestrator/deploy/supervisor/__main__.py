@@ -11,20 +11,20 @@ A supervisor of an earlier release re-executes this module, so its name and opti
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.deploy.child_process import Reporter
 from raytx.orchestrator.deploy.code_copy import (
     CodeCopier,
     DeployedCode,
@@ -32,12 +32,13 @@ from raytx.orchestrator.deploy.code_copy import (
     read_code,
     remove_other_code,
 )
+from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
+from raytx.orchestrator.storage.place import DirectoryLock, Place
 from raytx.orchestrator.storage.processes import wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
@@ -60,9 +61,8 @@ UNUSED, RELOAD = "unused", "reload"
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a deployment until SIGTERM or SIGINT; returns the exit code."""
     options = _parse(arguments)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _stop)
-    reporter = _Reporter(options.report_fd)
+    _on_stop_signals(_stop)
+    reporter = Reporter(options.report_fd)
     try:
         if options.failures:
             time.sleep(min(2.0**options.failures, BACKOFF_S_MAX))
@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if place.is_shared and options.address and not options.embedded:
             from raytx.orchestrator.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
 
-            return supervise_cluster(place, options, reporter.send, partial(_failed, reporter))
+            return supervise_cluster(place, options, reporter, partial(_failed, reporter))
         _supervise(place, lock, options, reporter)
     except Stopped:
         return 0
@@ -83,16 +83,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _failed(reporter: _Reporter, error: RaytxError) -> int:
-    _ignore_signals()
+def _failed(reporter: Reporter, error: RaytxError) -> int:
+    _on_stop_signals(signal.SIG_IGN)
     log_event("start_failed", level="ERROR", code=error.code, message=error.message)
-    is_definite = isinstance(error, DefiniteError)
-    reporter.send(error=error.code, message=error.message, definite=is_definite)
-    return EXIT_REFUSED if is_definite else EXIT_FAILED
+    reporter.error(error)
+    return EXIT_REFUSED if isinstance(error, DefiniteError) else EXIT_FAILED
 
 
 def _supervise(
-    place: Place, lock: DirectoryLock, options: argparse.Namespace, reporter: _Reporter
+    place: Place, lock: DirectoryLock, options: argparse.Namespace, reporter: Reporter
 ) -> None:
     settings = Settings.model_validate_json(options.settings)
     configure_logging("keeper", options.data, settings.log_level)
@@ -117,17 +116,18 @@ def _supervise(
                     options.reload_error,
                     partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM),
                 ),
-                progress=lambda text: reporter.send(progress=text),
+                progress=reporter.progress,
             )
         except RaytxError as error:
             _retry_start(options, place, lock, code, error)
             raise
         stack.callback(_end, deployment)
-        _log_serving(deployment.record, options.reload_error)
+        log_serving(deployment.record)
+        if options.reload_error:
+            log_event("reload_failed", level="WARNING", message=options.reload_error)
         remove_other_code(place.path, code.digest)
-        reporter.send(serving=deployment.record.namespace)
-        reporter.close()
-        _start_dashboard(deployment)
+        reporter.result()
+        deployment.start_dashboard()
         began_s = time.monotonic()
         event = _wait(deployment.record.servers, {UNUSED: unused, RELOAD: reload})
         if event == UNUSED:
@@ -147,24 +147,6 @@ class Stopped(BaseException):
     """SIGTERM or SIGINT arrived."""
 
 
-class _Reporter:
-    """Sends JSON lines to the process that started the supervisor, until the deployment serves."""
-
-    def __init__(self, fd: int | None) -> None:
-        self._fd = fd
-
-    def send(self, **message: Any) -> None:
-        if self._fd is not None:
-            # The process that started it has stopped reading
-            with suppress(OSError):
-                os.write(self._fd, json.dumps(message).encode() + b"\n")
-
-    def close(self) -> None:
-        if self._fd is not None:
-            os.close(self._fd)
-            self._fd = None
-
-
 def _retry_start(
     options: argparse.Namespace,
     place: Place,
@@ -177,21 +159,8 @@ def _retry_start(
         _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
     # Its database is unavailable
     if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
-        _restart(
-            options,
-            lock.pass_on(),
-            code.digest,
-            failures=AWAY_FAILURES,
-            reload_error=options.reload_error,
-        )
-
-
-def _log_serving(record: DeploymentRecord, reload_error: str) -> None:
-    log_event("serving", status="serving", address=record.address, run=record.run)
-    if reload_error:
-        log_event("reload_failed", level="WARNING", message=reload_error)
-    for text in record.warnings:
-        log_event("exposed", level="WARNING", message=text)
+        why = options.reload_error
+        _restart(options, lock.pass_on(), code.digest, failures=AWAY_FAILURES, reload_error=why)
 
 
 def _reload(
@@ -203,8 +172,7 @@ def _reload(
 ) -> NoReturn:
     """Restart everything with the code that was asked for, or else with the old code."""
     asked_to_end = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: asked_to_end.set())
+    _on_stop_signals(lambda *_: asked_to_end.set())
     log_event("reloading", message=f"the deployed code {code.digest} is replaced")
     deployment.stop(again=True)
     if asked_to_end.is_set():
@@ -228,13 +196,6 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
     return code
 
 
-def _start_dashboard(deployment: HostedDeployment) -> None:
-    try:
-        deployment.start_dashboard()
-    except RaytxError as error:
-        log_event("dashboard_failed", level="WARNING", code=error.code, message=error.message)
-
-
 def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
     """Wait until a server ends or an event's file descriptor is readable; returns its name."""
     with ExitStack() as stack:
@@ -252,38 +213,23 @@ def _end(deployment: HostedDeployment) -> None:
     log_event("stopped", status="stopped")
 
 
-def _restart(
-    options: argparse.Namespace,
-    lock: int,
-    code: str,
-    *,
-    failures: int = 0,
-    code_before: str = "",
-    reload_error: str = "",
-) -> NoReturn:
-    kept = ("data", "app", "settings", "dashboard", "embedded", "address")
-    command = supervisor_command(
-        **{name: getattr(options, name) for name in kept},
-        lock_fd=str(lock),
-        code=code,
-        failures=failures,
-        code_before=code_before,
-        reload_error=reload_error,
-    )
+def _restart(options: argparse.Namespace, lock: int, code: str, **more: object) -> NoReturn:
+    names = ("data", "app", "settings", "dashboard", "embedded", "address")
+    kept = {name: getattr(options, name) for name in names}
     # The signal stays ignored until a deployment runs again
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
+    command = supervisor_command(**kept, lock_fd=str(lock), code=code, **more)
     os.execv(sys.executable, command)  # noqa: S606 - itself
 
 
 def _stop(_number: int, _frame: FrameType | None) -> None:
-    _ignore_signals()
+    _on_stop_signals(signal.SIG_IGN)
     raise Stopped
 
 
-def _ignore_signals() -> None:
-    # The process is ending already
+def _on_stop_signals(handler: Callable[..., None] | signal.Handlers) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, signal.SIG_IGN)
+        signal.signal(number, handler)
 
 
 def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -297,21 +243,11 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--address", help="of a Ray cluster to join")
     parser.add_argument("--working-dir", default="", help="folder with the code for a cluster")
     parser.add_argument("--dashboard", action="store_true")
-    parser.add_argument(
-        "--embedded", action="store_true", help="end with the last program that uses it"
-    )
-    parser.add_argument(
-        "--code", default="", help="the copy of the app's code to run; default: a new copy"
-    )
-    parser.add_argument(
-        "--code-before", default="", help="the copy to run if that one does not start"
-    )
-    parser.add_argument(
-        "--reload-error", default="", help="why the code of the last `raytx reload` does not run"
-    )
-    parser.add_argument(
-        "--lock-fd", type=int, help="file descriptor that holds the data directory's lock"
-    )
+    parser.add_argument("--embedded", action="store_true", help="exit with the last user")
+    parser.add_argument("--code", default="", help="the copy of the code; default: a new one")
+    parser.add_argument("--code-before", default="", help="the copy to run if that one fails")
+    parser.add_argument("--reload-error", default="", help="why the last `raytx reload` failed")
+    parser.add_argument("--lock-fd", type=int, help="holds the data directory's lock")
     parser.add_argument("--report-fd", type=int)
     parser.add_argument("--failures", type=int, default=0, help="starts that failed in a row")
     return parser.parse_args(arguments)

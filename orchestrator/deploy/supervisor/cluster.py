@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.child_process import Reporter
 from raytx.orchestrator.deploy.code_copy import (
     CodeCopier,
     DeployedCode,
@@ -34,7 +35,7 @@ from raytx.orchestrator.deploy.code_copy import (
 )
 from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.record import actor_names
+from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
     Supervision,
@@ -56,7 +57,13 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     join,
     kill_actors,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    unreachable_error,
+)
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.runtime.app import same_app
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
@@ -82,13 +89,12 @@ CHECK_S_MAX = 20.0
 def supervise_cluster(
     place: Place,
     options: argparse.Namespace,
-    report: Callable[..., None],
+    reporter: Reporter,
     failed: Callable[[RaytxError], int],
 ) -> int:
     """Supervise until the deployment is stopped or a signal handler raises; return the exit code.
 
-    `report` sends a message to the starting process; `failed` reports an error and returns its
-    code.
+    `failed` reports an error and returns its exit code.
     """
     assert isinstance(place, PostgresPlace)
     # Shared with the children: once one has served or stood by, no error ends the supervisor
@@ -96,7 +102,7 @@ def supervise_cluster(
     while True:
         child = os.fork()
         if not child:
-            _Supervisor(place, options, report, has_started).run(failed)
+            _Supervisor(place, options, reporter, has_started).run(failed)
         code = _wait_for_child(child)
         if code == _DONE:
             return 0
@@ -127,10 +133,11 @@ class _Supervisor:
         self,
         place: PostgresPlace,
         options: argparse.Namespace,
-        report: Callable[..., None],
+        reporter: Reporter,
         has_started: mmap.mmap,
     ) -> None:
-        self._place, self._options, self._report = place, options, report
+        self._place, self._options, self._reporter = place, options, reporter
+        self._progress = reporter.progress
         self._has_started, self._parent = has_started, os.getppid()
         self._settings = Settings.model_validate_json(options.settings)
         self._lease = place.lease = Lease(place.url)
@@ -222,7 +229,7 @@ class _Supervisor:
                 if self._lease.try_take(state):
                     return wanted
                 if wanted is not None and wanted.state == "serving" and self._lease.saw_renewal:
-                    self._note_start(wanted, f"standing by for the supervisor on {wanted.host}")
+                    self._note_start(f"standing by for the supervisor on {wanted.host}")
             self._check_node()
             self._pause(POLL_S)
 
@@ -325,10 +332,8 @@ class _Supervisor:
             definitions=launcher.definitions,
         )
         self._place.write_record(record)
-        log_event("serving", status="serving", address=record.address, run=record.run)
-        for text in record.warnings:
-            log_event("exposed", level="WARNING", message=text)
-        self._note_start(record, "the actors outlive this supervisor: `raytx down` stops them")
+        log_serving(record)
+        self._note_start("the actors outlive this supervisor: `raytx down` stops them")
         actors = ActorRepair(launcher, lambda: self._lease.is_current)
         while True:
             self._pause(LOOK_S)
@@ -360,9 +365,8 @@ class _Supervisor:
     def _copy_of(self, digest: str) -> DeployedCode:
         code = fetch_code(self._place, digest)
         if code is None:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
-                f"the database lacks the code {digest}: use `raytx down` and `raytx up`",
+            raise config_error(
+                f"the database lacks the code {digest}: use `raytx down` and `raytx up`"
             )
         return code
 
@@ -388,18 +392,13 @@ class _Supervisor:
 
     def _check_node(self) -> None:
         if not is_own_node_alive():
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, "Ray has declared this supervisor's node dead"
-            )
+            raise unreachable_error("Ray has declared this supervisor's node dead")
 
-    def _note_start(self, record: DeploymentRecord, remark: str) -> None:
+    def _note_start(self, remark: str) -> None:
         if not self._has_started[0]:
             self._has_started[0] = 1
             self._progress(remark)
-            self._report(serving=record.namespace)
-
-    def _progress(self, text: str) -> None:
-        self._report(progress=text)
+            self._reporter.result()
 
     def _pause(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -431,10 +430,9 @@ def refuse_other_options(
         if value != getattr(has, name) and (value or name != "faults")
     ]
     if other:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"{', '.join(other)}: the deployment on {place.data} runs with another value: leave "
-            "the option out to add a supervisor, or run `raytx down` first",
+            "the option out to add a supervisor, or run `raytx down` first"
         )
 
 

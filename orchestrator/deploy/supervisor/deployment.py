@@ -45,7 +45,14 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     server_pids,
     start_dashboard,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    unreachable_error,
+)
 from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
@@ -71,6 +78,7 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
+from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
@@ -110,21 +118,10 @@ _IN_THIS_PROGRAM = Supervision()
 class HostedDeployment:
     """The deployment that this process runs, on the Ray cluster to which it is connected."""
 
-    def __init__(
-        self, place: Place, record: DeploymentRecord, app: App, lock: DirectoryLock
-    ) -> None:
-        self.record, self.app, self.settings = (
-            record,
-            app,
-            Settings.model_validate(record.all_settings),
-        )
-        self._place = place
+    def __init__(self, place: Place, record: DeploymentRecord, lock: DirectoryLock) -> None:
+        self._place, self.record = place, record
         self._lock: DirectoryLock | None = lock
         self._gateway: Gateway | None = None
-
-    def __repr__(self) -> str:
-        data = self._place.data
-        return f"HostedDeployment(data={data!r}, namespace={self.record.namespace!r})"
 
     def serve(self, definitions: Definitions, unused: Callable[[], None] | None = None) -> None:
         self._gateway = open_gateway(self._place, self.record, unused)
@@ -135,9 +132,6 @@ class HostedDeployment:
             gateway=self._gateway.address,
             definitions=definitions,
         )
-
-    def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
-        return statuses_of(self.record, timeout_s)
 
     def stop(self, *, again: bool = False) -> None:
         """Stop the deployment; `again` means that this process restarts it at once. Idempotent."""
@@ -158,16 +152,18 @@ class HostedDeployment:
             lock.release()
 
     def start_dashboard(self) -> None:
-        """Start the dashboard, if any; on E_UNREACHABLE the deployment serves without it."""
-        if self.record.dashboard:
-            dashboard = self.record.dashboard
+        """Start the dashboard, if any; if that fails, the deployment serves without it."""
+        if not self.record.dashboard:
+            return
+        dashboard = ""
+        try:
             try:
                 start_dashboard()
-            except IndefiniteError:
-                dashboard = ""
-                raise
+                dashboard = self.record.dashboard
             finally:
                 self._write(dashboard=dashboard, processes=own_processes())
+        except RaytxError as error:
+            log_event("dashboard_failed", level="WARNING", code=error.code, message=error.message)
 
     def abandon(self) -> None:
         """Kill a private head that lost a server; this process must then re-execute itself."""
@@ -234,7 +230,7 @@ def start_deployment(
         place.write_record(record := on_head(record, head, warnings))
         _remove_last_run(last, check)
         undo.callback(kill_actors, record.namespace, actor_names(record))
-        deployment = HostedDeployment(place, record, app, lock)
+        deployment = HostedDeployment(place, record, lock)
         launcher.create_all(progress)
         launcher.await_serving(progress)
         deployment.serve(definitions, supervision.unused)
@@ -403,12 +399,6 @@ def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> Deploy
     )
 
 
-class _Launch(NamedTuple):
-    name: str
-    actor_class: type
-    spec: msgspec.Struct
-
-
 class Launcher:
     def __init__(
         self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
@@ -430,9 +420,8 @@ class Launcher:
             return
         for name, resource in (("store_resource", stores), ("shard_resource", shards)):
             if not nodes_with(resource):
-                raise DefiniteError(
-                    ErrorCode.CONFIG,
-                    f"{name}: no node has {resource!r}: give it to some (`ray start --resources`)",
+                raise config_error(
+                    f"{name}: no node has {resource!r}: give it to some (`ray start --resources`)"
                 )
         nodes = nodes_with(stores, shards)
         progress(f"checking code and database on {len(nodes)} nodes")
@@ -440,7 +429,7 @@ class Launcher:
             self.place.data, self.record.app, nodes, nodes_with(stores), **self._environment()
         )
         if text := describe_problems(problems):
-            raise DefiniteError(ErrorCode.CONFIG, text)
+            raise config_error(text)
 
     def create_all(self, progress: Callable[[str], None]) -> None:
         for name in actor_names(self.record):
@@ -449,22 +438,20 @@ class Launcher:
 
     def create(self, name: str, node: str = "") -> None:
         """Create an actor, preferably on the given node; raises ValueError if it exists."""
-        launch = next(one for one in self._launches() if one.name == name)
+        _, actor_class, spec = next(one for one in self._launches() if one[0] == name)
         options: dict[str, Any] = {
             "name": name,
             "namespace": self.record.namespace,
             "lifetime": "detached",
             "max_restarts": -1,
             "max_task_retries": 0,
-            "num_cpus": 0,
             "enable_task_events": False,
             "max_concurrency": _CONCURRENCY,
-            **self._environment(),
-            **_placement(launch, self.settings, self._head, is_shared=self.place.is_shared),
+            **self._options(actor_class),
         }
         if node:
             options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node, soft=True)
-        self._handles[name] = ray.remote(launch.actor_class).options(**options).remote(launch.spec)
+        self._handles[name] = ray.remote(actor_class).options(**options).remote(spec)
 
     def await_serving(self, progress: Callable[[str], None]) -> None:
         """Wait until the actors that were created serve.
@@ -473,34 +460,67 @@ class Launcher:
             DefiniteError: E_CONFIG: the app fails in an actor; E_STORE_REFUSED.
             IndefiniteError: E_UNREACHABLE.
         """
-        probe = answer = None
-        try:
-            for is_silent in _await_serving(self._handles, progress):
-                if probe is None and is_silent:
-                    probe = self._create_probe()
+        end_s, waiting, answer = time.monotonic() + START_S_MAX, dict(self._handles), None
+        with contextlib.ExitStack() as stack:
+            while True:
+                last = dict(self._ask_waiting(waiting, progress))
+                if not waiting:
+                    return
+                if time.monotonic() > end_s:
+                    slow = ", ".join(f"{one} ({_describe(last.get(one, {}))})" for one in waiting)
+                    raise unreachable_error(f"not serving after {START_S_MAX:.0f} s: {slow}")
+                is_silent = any(n not in last or last[n]["state"] == "unreachable" for n in waiting)
+                if answer is None and is_silent:
+                    probe = ray.remote(ImportProbe).options(**self._options(Shard)).remote()
+                    stack.callback(ray.kill, probe)
                     answer = probe.problem.remote(self.record.app)
                 if answer is not None and (problem := _import_problem(answer)):
                     raise _fails_in_actor(problem)
-        finally:
-            if probe is not None:
-                ray.kill(probe)
+                time.sleep(_POLL_S)
 
-    def _create_probe(self) -> Any:
-        like = list(self._launches())[-1]
-        placement = _placement(like, self.settings, self._head, is_shared=self.place.is_shared)
-        options = {"num_cpus": 0, **self._environment(), **placement}
-        return ray.remote(ImportProbe).options(**options).remote()
+    def _ask_waiting(
+        self, waiting: dict[str, Any], progress: Callable[[str], None]
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield the statuses of the actors that do not serve yet, and remove the others."""
+        for name, status in _ask(waiting, STATUS_S):
+            if status["state"] == "refused":
+                raise _refusal(name, _describe(status))
+            if status["state"] == "failed":
+                raise unreachable_error(f"{name} failed to start: {_describe(status)}")
+            if status["state"] == "serving":
+                del waiting[name]
+                count = len(self._handles)
+                progress(f"{name} serves ({count - len(waiting)} of {count})")
+            else:
+                yield name, status
 
-    def _launches(self) -> Iterator[_Launch]:
+    def _launches(self) -> Iterator[tuple[str, type, msgspec.Struct]]:
+        """Yield the name, the class and the argument of each actor."""
         record = self.record
         common = (self.place.data, record.namespace, record.run, self.settings.pack())
-        yield _Launch(LOG_ACTOR, TransactionLog, LogSpec(*common))
+        yield LOG_ACTOR, TransactionLog, LogSpec(*common)
         for service in self._app.services:
             participant = ParticipantSpec(service.name, record.app, *common)
-            yield _Launch(service_actor(service.name), service.actor_class(), participant)
+            yield service_actor(service.name), service.actor_class(), participant
         for index in range(record.shards):
-            shard = ShardSpec(index, record.shards, record.app, *common)
-            yield _Launch(shard_actor(index), Shard, shard)
+            yield shard_actor(index), Shard, ShardSpec(index, record.shards, record.app, *common)
+
+    def _options(self, actor_class: type) -> dict[str, Any]:
+        """Return the options that put an actor on a node with the configured resource.
+
+        Without a resource, it runs on any node with PostgreSQL, and on this node with SQLite.
+        """
+        options = {"num_cpus": 0, **self._environment()}
+        if self._head.own:
+            return options
+        settings = self.settings
+        resource = settings.shard_resource if actor_class is Shard else settings.store_resource
+        if self.place.is_shared:
+            options |= _SPREAD
+        elif not resource:
+            # A node has this resource again after its raylet died
+            resource = f"node:{own_address()}"
+        return options | ({"resources": {resource: _RESOURCE_SHARE}} if resource else {})
 
     def _environment(self) -> dict[str, Any]:
         """Ray shows a runtime environment to all its users: it never has a password."""
@@ -511,50 +531,6 @@ class Launcher:
             CODE_PATH: os.pathsep.join(code_path()),
         }
         return {"runtime_env": {"env_vars": variables}}
-
-
-def _placement(
-    launch: _Launch, settings: Settings, head: Head, *, is_shared: bool = False
-) -> dict[str, Any]:
-    """Return the options that put an actor on a node with the configured resource.
-
-    Without a resource, it runs on any node with PostgreSQL, and on this node with SQLite.
-    """
-    if head.own:
-        return {}
-    resource = settings.shard_resource if launch.actor_class is Shard else settings.store_resource
-    spread = _SPREAD if is_shared else {}
-    if resource:
-        return {"resources": {resource: _RESOURCE_SHARE}, **spread}
-    # A node has this resource again after its raylet died
-    return spread or {"resources": {f"node:{own_address()}": _RESOURCE_SHARE}}
-
-
-def _await_serving(handles: dict[str, Any], progress: Callable[[str], None]) -> Iterator[bool]:
-    """Ask the actors until all serve; in between, yield whether one of them does not answer."""
-    end_s = time.monotonic() + START_S_MAX
-    waiting = dict(handles)
-    while waiting:
-        last: dict[str, dict[str, Any]] = {}
-        for name, status in _ask(waiting, STATUS_S):
-            last[name] = status
-            if status["state"] == "refused":
-                raise _refusal(name, _describe(status))
-            if status["state"] == "failed":
-                raise IndefiniteError(
-                    ErrorCode.UNREACHABLE, f"{name} failed to start: {_describe(status)}"
-                )
-            if status["state"] == "serving":
-                del waiting[name]
-                progress(f"{name} serves ({len(handles) - len(waiting)} of {len(handles)})")
-        if waiting and time.monotonic() > end_s:
-            slow = ", ".join(f"{name} ({_describe(last.get(name, {}))})" for name in waiting)
-            raise IndefiniteError(
-                ErrorCode.UNREACHABLE, f"not serving after {START_S_MAX:.0f} s: {slow}"
-            )
-        if waiting:
-            yield any(name not in last or last[name]["state"] == "unreachable" for name in waiting)
-            time.sleep(_POLL_S)
 
 
 def _refusal(name: str, detail: str) -> DefiniteError:
@@ -578,11 +554,10 @@ def _import_problem(answer: Any) -> str:
 
 
 def _fails_in_actor(message: str) -> DefiniteError:
-    return DefiniteError(
-        ErrorCode.CONFIG,
+    return config_error(
         f"{message}. This happens only in an actor. Every actor imports the app, on a joined "
         "cluster outside the main thread: move the failing code into a handler, and check the "
-        "actors' environment",
+        "actors' environment"
     )
 
 
@@ -597,11 +572,8 @@ def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, di
         try:
             yield name, msgspec.msgpack.decode(ray.get(ready[0]))
         except RayActorError as error:
-            failed = error.actor_init_failed
-            yield (
-                name,
-                unreachable(name, _last_line(error)) | ({"state": "failed"} if failed else {}),
-            )
+            failed = {"state": "failed"} if error.actor_init_failed else {}
+            yield name, unreachable(name, _last_line(error)) | failed
         except RayError as error:
             yield name, unreachable(name, first_line(error))
 
@@ -629,11 +601,10 @@ def check_own_address(address: str) -> None:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
             trial.bind((address, 0))
     except OSError as error:
-        raise DefiniteError(
-            ErrorCode.CONFIG,
+        raise config_error(
             f"--address: Ray assigns this process to the node {address}, where it cannot listen "
             f"({error.strerror}): run it on a node, in a container that sees no other node's "
-            "processes",
+            "processes"
         ) from None
 
 

@@ -6,7 +6,6 @@ and logs readable by this user only, and writes no "current cluster" file that w
 programs to it.
 """
 
-import contextlib
 import logging
 import os
 import secrets
@@ -16,7 +15,7 @@ import socket
 import tempfile
 import threading
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -40,6 +39,7 @@ from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
 from ray.exceptions import RayError
 
+from raytx.orchestrator.deploy.child_process import python_path
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.deploy.record import actor_names
@@ -200,7 +200,7 @@ class _Connection:
 
 def open_head(
     token_path: Path,
-    python_path: list[str],
+    entries: list[str],
     *,
     dashboard: bool,
     preload: Sequence[str] = (),
@@ -209,7 +209,7 @@ def open_head(
     """Use this process's connection, or start a private head.
 
     Call it in the main thread: the kernel kills the head when the thread that started it exits
-    (PR_SET_PDEATHSIG). Workers import from `python_path` first. Before they get an actor, they
+    (PR_SET_PDEATHSIG). Workers import from `entries` first. Before they get an actor, they
     import the modules in `preload` and then the app. `dashboard` only reserves an address.
 
     Raises:
@@ -217,7 +217,7 @@ def open_head(
     """
     with _Connection.lock:
         if not ray.is_initialized():
-            _start(token_path, python_path, preload, app_path, dashboard=dashboard)
+            _start(token_path, entries, preload, app_path, dashboard=dashboard)
         return _use()
 
 
@@ -266,18 +266,14 @@ def abandon() -> None:
     """Kill a private head that lost a server, for which `ray.shutdown` would wait; then exit."""
     with _Connection.lock:
         head, _Connection.head = _Connection.head, None
-        if head is not None and head.own and head.temp_dir is not None:
+        if head and head.temp_dir:
             _end_servers(head.temp_dir)
             _restore_environment()
 
 
 def own_processes() -> list[ProcessId]:
     head = _Connection.head
-    return (
-        processes_of_head(head.temp_dir)
-        if head is not None and head.own and head.temp_dir is not None
-        else []
-    )
+    return processes_of_head(head.temp_dir) if head and head.temp_dir else []
 
 
 def own_address() -> str:
@@ -328,12 +324,7 @@ def _refuse_other(address: str) -> None:
 
 
 def _start(
-    token_path: Path,
-    python_path: list[str],
-    preload: Sequence[str],
-    app_path: str,
-    *,
-    dashboard: bool,
+    token_path: Path, entries: list[str], preload: Sequence[str], app_path: str, *, dashboard: bool
 ) -> None:
     temp_dir = _private_directory()
     write_private(token_path, secrets.token_hex(32))
@@ -346,7 +337,10 @@ def _start(
     ports = _Connection.ports
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
     try:
-        with _python_path(python_path), warnings.catch_warnings():
+        with ExitStack() as stack, warnings.catch_warnings():
+            # The head and all its workers inherit it, but no other child of this program
+            stack.callback(_set_variables, {"PYTHONPATH": os.environ.get("PYTHONPATH")})
+            os.environ["PYTHONPATH"] = python_path(entries)
             # Up to Ray 2.5x the head leaves a file open
             warnings.simplefilter("ignore", ResourceWarning)
             _Connection.fork_server = fork_server = ForkServer(temp_dir)
@@ -434,9 +428,8 @@ def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
 def _shut_down(head: Head) -> None:
     ray.shutdown()
     _Connection.ours = False
-    if head.own and head.temp_dir is not None:
+    if head.temp_dir and head.token_path:
         _end_servers(head.temp_dir)
-    if head.own and head.token_path is not None:
         head.token_path.unlink(missing_ok=True)
         head.token_path.with_name(TARGETS).unlink(missing_ok=True)
     _restore_environment()
@@ -468,46 +461,27 @@ def _restore_environment() -> None:
     _Connection.environment = {}
 
 
-def _apply(settings: dict[str, str | None]) -> None:
+def _set_variables(settings: dict[str, str | None]) -> None:
     for name, value in settings.items():
         if value is None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+
+
+def _apply(settings: dict[str, str | None]) -> None:
+    _set_variables(settings)
     # Ray reads the environment when it is imported, so have it read again
     Config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
 
 
-@contextlib.contextmanager
-def _python_path(entries: list[str]) -> Iterator[None]:
-    """Set PYTHONPATH while the head starts.
-
-    The head and all its workers inherit it, restarted ones too, but no other child of this program.
-    """
-    before = os.environ.get("PYTHONPATH")
-    inherited = (before or "").split(os.pathsep)
-    os.environ["PYTHONPATH"] = os.pathsep.join(
-        dict.fromkeys(entry for entry in [*entries, *inherited] if entry)
-    )
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ["PYTHONPATH"]
-        else:
-            os.environ["PYTHONPATH"] = before
-
-
 def _private_directory() -> Path:
     """Create a private directory (0700) whose path is short enough for sockets."""
     for base in (tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm"):  # noqa: S108 - mkdtemp makes it private
-        if len(base) > _BASE_LENGTH_MAX:
-            continue
-        try:
-            return Path(tempfile.mkdtemp(prefix=ray_worker.HEAD_PREFIX, dir=base))
-        except OSError:
-            continue
+        if len(base) <= _BASE_LENGTH_MAX:
+            with suppress(OSError):
+                return Path(tempfile.mkdtemp(prefix=ray_worker.HEAD_PREFIX, dir=base))
     raise config_error(
         "no directory for Ray's sockets: set TMPDIR to one that can be written, at most "
         f"{_BASE_LENGTH_MAX} characters long"
@@ -531,7 +505,7 @@ def find_actor(namespace: str, name: str) -> Any:
 
 def kill_actors(namespace: str, names: list[str]) -> None:
     for name in names if ray.is_initialized() else []:
-        with contextlib.suppress(ValueError, RayError, ConnectionError):
+        with suppress(ValueError, RayError, ConnectionError):
             ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
 
 

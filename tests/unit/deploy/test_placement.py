@@ -25,6 +25,11 @@ def node(name: str, address: str = "10.0.0.7", *, alive: bool = True) -> dict[st
     return {"NodeID": name, "NodeManagerAddress": address, "Alive": alive}
 
 
+def options_of_shard(settings: Settings, head: Head, *, is_shared: bool) -> dict[str, Any]:
+    record = Mock(all_settings=settings.model_dump())
+    return deployment.Launcher(Mock(is_shared=is_shared), record, shop, head, None)._options(Shard)
+
+
 # This process has joined by the node "own"; a node's id is new after each death of its raylet
 CLUSTERS = {
     "one machine": [node("own")],
@@ -63,16 +68,13 @@ def test_an_actor_belongs_to_a_machine_and_not_to_one_life_of_its_raylet(
 def test_a_resource_that_is_named_goes_before(
     settings: dict, joined: Head, resources: list[str]
 ) -> None:
-    placed = deployment._placement(
-        deployment._Launch("shard-0", Shard, None), Settings(**settings), joined
-    )
+    placed = options_of_shard(Settings(**settings), joined, is_shared=False)
     assert list(placed.get("resources", {})) == resources
 
 
 @pytest.mark.parametrize("resource", [None, "fast"])
 def test_with_a_shared_place_no_actor_is_pinned(resource: str | None) -> None:
-    launch = deployment._Launch("shard-0", Shard, None)
     settings = Settings(shard_resource=resource) if resource else Settings()
-    placed = deployment._placement(launch, settings, JOINED, is_shared=True)
+    placed = options_of_shard(settings, JOINED, is_shared=True)
     assert placed["scheduling_strategy"] == "SPREAD"
     assert list(placed.get("resources", {})) == ([resource] if resource else [])

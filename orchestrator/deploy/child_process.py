@@ -1,0 +1,103 @@
+"""Starts child processes that report their progress and their result as JSON lines.
+
+They report on a pipe of their own, because an app may print while it is imported.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, BinaryIO
+
+import msgspec
+
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.orchestrator.import_path import CODE_PATH, code_path
+
+Child = subprocess.Popen[bytes]
+
+
+class _Report(msgspec.Struct, omit_defaults=True):
+    progress: str | None = None
+    result: str | None = None
+    error: str = ""
+    message: str = ""
+    is_definite: bool = True
+
+
+class Reporter:
+    """The child's end of the pipe; without one, nothing is reported."""
+
+    def __init__(self, pipe: int | None) -> None:
+        self._pipe = pipe
+
+    def progress(self, text: str) -> None:
+        self._send(_Report(progress=text))
+
+    def result(self, text: str = "") -> None:
+        """Send the last report."""
+        self._send(_Report(result=text))
+        if self._pipe is not None:
+            os.close(self._pipe)
+        self._pipe = None
+
+    def error(self, error: RaytxError) -> None:
+        is_definite = isinstance(error, DefiniteError)
+        self._send(_Report(error=error.code, message=error.message, is_definite=is_definite))
+
+    def _send(self, report: _Report) -> None:
+        if self._pipe is not None:
+            # The parent may have stopped reading
+            with suppress(OSError):
+                os.write(self._pipe, msgspec.json.encode(report) + b"\n")
+
+
+def read_result(pipe: BinaryIO, progress: Callable[[str], None] = lambda _: None) -> str | None:
+    """Return a child's result, or raise its error; None if it exits without either."""
+    for line in pipe:
+        report = msgspec.json.decode(line, type=_Report)
+        if report.error:
+            kind = DefiniteError if report.is_definite else IndefiniteError
+            raise kind(report.error, report.message)
+        if report.progress is None:
+            return report.result
+        progress(report.progress)
+    return None
+
+
+def start_child(
+    command: Sequence[str], environment: Mapping[str, str], **options: Any
+) -> tuple[Child, BinaryIO]:
+    """Run a command with its end of a pipe as the last argument; returns the reading end too."""
+    reading, writing = os.pipe()
+    try:
+        child = subprocess.Popen(  # noqa: S603 - this interpreter, this package
+            [*command, str(writing)],
+            env=environment,
+            pass_fds=(writing,),
+            stdin=subprocess.DEVNULL,
+            **options,
+        )
+    except BaseException:
+        os.close(reading)
+        raise
+    finally:
+        os.close(writing)
+    return child, os.fdopen(reading, "rb")
+
+
+def start_importer(
+    module: str, arguments: Sequence[str], entries: Sequence[str], deployed: Sequence[str] = ()
+) -> tuple[Child, BinaryIO]:
+    """Run a module in a process that imports from `deployed` first, then from `entries`."""
+    paths = {CODE_PATH: os.pathsep.join(deployed), "PYTHONPATH": python_path(entries, code_path())}
+    command = [sys.executable, "-P", "-m", module, *arguments]
+    return start_child(command, os.environ | paths, stdout=2)
+
+
+def python_path(entries: Sequence[str], without: Sequence[str] = ()) -> str:
+    """Return a PYTHONPATH with these entries before the inherited ones."""
+    inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    kept = [entry for entry in inherited if entry not in without]
+    return os.pathsep.join(dict.fromkeys(filter(None, [*entries, *kept])))
