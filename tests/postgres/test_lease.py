@@ -20,7 +20,7 @@ from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.deploy.supervisor.cluster import refuse_other_options
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Address, DeploymentRecord, stopped
+from raytx.orchestrator.storage.place import Address, DeploymentRecord, split_settings, stopped
 from raytx.orchestrator.storage.postgres import lease as leases
 from raytx.orchestrator.storage.postgres.lease import Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
@@ -156,6 +156,14 @@ def test_a_further_supervisor_must_ask_for_what_runs(place) -> None:
     refuse_other_options(place, RECORD, RECORD.app, Settings(shards=3))
     with pytest.raises(DefiniteError, match=r"app, shards: .*raytx down"):
         refuse_other_options(place, RECORD, "other:app", Settings(shards=2))
+
+
+def test_a_further_supervisor_compares_the_settings_of_later_releases_too(place) -> None:
+    settings = Settings(apply_wait_ms=1_234)
+    running = replace(RECORD, **split_settings(settings))
+    refuse_other_options(place, running, RECORD.app, settings)
+    with pytest.raises(DefiniteError, match="apply_wait_ms: "):
+        refuse_other_options(place, running, RECORD.app, Settings())
 
 
 def test_a_working_dir_travels_without_its_hidden_files(place, far_place, tmp_path: Path) -> None:

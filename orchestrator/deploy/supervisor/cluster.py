@@ -251,7 +251,7 @@ class _Supervisor:
         """Adopt the run that Ray has, or begin a new one."""
         if wanted.code_before:
             return self._try_new_code(wanted)
-        launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
+        launcher = self._plan(wanted.app, Settings.model_validate(wanted.all_settings))
         launcher.record = replace(
             launcher.record, reload_error=wanted.reload_error, nodes=wanted.nodes
         )
@@ -278,7 +278,7 @@ class _Supervisor:
         """Begin a run after `raytx reload`; if it does not serve, the old code starts again."""
         try:
             self._end_run(wanted)
-            launcher = self._plan(wanted.app, Settings.model_validate(wanted.settings))
+            launcher = self._plan(wanted.app, Settings.model_validate(wanted.all_settings))
             launcher.check_nodes(self._progress)
             launcher.record = replace(launcher.record, code_before=wanted.code_before)
             self._begin(launcher, wanted)
@@ -421,7 +421,7 @@ def refuse_other_options(
     place: Place, running: DeploymentRecord, app_path: str, settings: Settings
 ) -> None:
     """Raise E_CONFIG if an additional supervisor asks for another app or other settings."""
-    has = Settings.model_validate(running.settings)
+    has = Settings.model_validate(running.all_settings)
     other = [] if same_app(app_path, running.app) else ["app"]
     # Simulated failures are no default of a later start
     other += [
