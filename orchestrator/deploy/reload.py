@@ -68,7 +68,9 @@ def _reload_here(
         return None
     check_deploy(place, record.app, wanted, record.app_path, progress)
     progress("restarting with the new code")
-    _request(place.path, wanted)
+    draft = place.path / FOLDER / f".{_WANTED}-{os.getpid()}"
+    draft.write_text(wanted.digest, encoding="utf-8")
+    draft.replace(draft.with_name(_WANTED))
     os.kill(record.owner.pid, RELOAD_SIGNAL)
     return _wait(place, record)
 
@@ -81,13 +83,6 @@ def wanted_code(data_dir: Path) -> DeployedCode:
     if code is None:
         raise config_error("the copy of the new code is missing: repeat `raytx reload`")
     return code
-
-
-def _request(data_dir: Path, wanted: DeployedCode) -> None:
-    path = data_dir / FOLDER / _WANTED
-    draft = path.with_name(f".{_WANTED}-{os.getpid()}")
-    draft.write_text(wanted.digest, encoding="utf-8")
-    draft.replace(path)
 
 
 def _wait(place: Place, before: DeploymentRecord) -> DeploymentRecord:

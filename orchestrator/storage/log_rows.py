@@ -160,7 +160,8 @@ def stored_sizes(sql: Sql, transactions: Sequence[str]) -> Counter[str]:
 
 def _load_flows(sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
     records = records_of(sql, "flow_records", flows)
-    wakes = dict(sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", flows))
+    query = "SELECT txn, wake_ms FROM sleepers WHERE txn IN"
+    wakes: dict[str, int] = dict(sql.rows_in(query, flows))
     return {
         txn: FlowRecords(wake_ms=wakes.get(txn)).extended(records.get(txn, ())) for txn in flows
     }

@@ -120,7 +120,7 @@ class _Verification:
         rows = {row[0]: _Row(*row) for row in self._sql.rows_in(query, ids)}
         digests = [digest_of_key(record.key) for _, record in records if isinstance(record, Begun)]
         query = "SELECT digest, begun_sequence FROM keys WHERE digest IN"
-        keys = dict(self._sql.rows_in(query, digests))
+        keys: dict[bytes, int] = dict(self._sql.rows_in(query, digests))
         self._read_flows(list({one.transaction for _, one in records if type(one) in FLOW_KINDS}))
         for sequence, record in records:
             row = rows.get(record.transaction)

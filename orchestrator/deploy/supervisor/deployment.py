@@ -454,12 +454,7 @@ class Launcher:
         self._handles[name] = ray.remote(actor_class).options(**options).remote(spec)
 
     def await_serving(self, progress: Callable[[str], None]) -> None:
-        """Wait until the actors that were created serve.
-
-        Raises:
-            DefiniteError: E_CONFIG: the app fails in an actor; E_STORE_REFUSED.
-            IndefiniteError: E_UNREACHABLE.
-        """
+        """Wait for the created actors; raises E_CONFIG, E_STORE_REFUSED or E_UNREACHABLE."""
         end_s, waiting, answer = time.monotonic() + START_S_MAX, dict(self._handles), None
         with contextlib.ExitStack() as stack:
             while True:

@@ -16,7 +16,7 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -184,18 +184,16 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
 class _Connection:
     """The process's connection and its number of users.
 
-    `ours` means that raytx called `ray.init` and must call `ray.shutdown`. `environment` has the
-    previous values of changed variables.
+    `ours` means that raytx called `ray.init` and must call `ray.shutdown`. Closing `undo` stops a
+    private head, removes its files, and restores the environment.
     """
 
     lock = threading.RLock()
     head: Head | None = None
     servers: _Servers | None = None
-    ports = ReservedPorts()
-    fork_server: ForkServer | None = None
     users = 0
     ours = False
-    environment: dict[str, str | None] = {}  # noqa: RUF012 - the class is never instantiated
+    undo = ExitStack()
 
 
 def open_head(
@@ -211,9 +209,7 @@ def open_head(
     Call it in the main thread: the kernel kills the head when the thread that started it exits
     (PR_SET_PDEATHSIG). Workers import from `entries` first. Before they get an actor, they
     import the modules in `preload` and then the app. `dashboard` only reserves an address.
-
-    Raises:
-        IndefiniteError: E_UNREACHABLE if Ray did not start; nothing is left behind.
+    Raises E_UNREACHABLE if Ray did not start; nothing is left behind.
     """
     with _Connection.lock:
         if not ray.is_initialized():
@@ -255,20 +251,17 @@ def leave() -> None:
     """Release the connection; the last user closes it, and a private head, if raytx opened it."""
     with _Connection.lock:
         _Connection.users -= 1
-        if _Connection.users > 0:
-            return
-        head, _Connection.head = _Connection.head, None
-        if _Connection.ours and head is not None:
-            _shut_down(head)
+        if _Connection.users <= 0:
+            if _Connection.ours:
+                ray.shutdown()
+            abandon()
 
 
 def abandon() -> None:
-    """Kill a private head that lost a server, for which `ray.shutdown` would wait; then exit."""
+    """Kill a private head without `ray.shutdown`, which would wait for a lost server."""
     with _Connection.lock:
-        head, _Connection.head = _Connection.head, None
-        if head and head.temp_dir:
-            _end_servers(head.temp_dir)
-            _restore_environment()
+        _Connection.head, _Connection.servers, _Connection.ours = None, None, False
+        _Connection.undo.close()
 
 
 def own_processes() -> list[ProcessId]:
@@ -334,7 +327,11 @@ def _start(
         | {"RAY_preload_python_modules": ",".join(modules), PRELOADED_APP: app_path}
         | _authentication(token_path)
     )
-    ports = _Connection.ports
+    undo, ports, targets = _Connection.undo, ReservedPorts(), token_path.with_name(TARGETS)
+    undo.callback(token_path.unlink, missing_ok=True)
+    undo.callback(targets.unlink, missing_ok=True)
+    undo.callback(ports.release)
+    undo.callback(remove_head, temp_dir)
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
     try:
         with ExitStack() as stack, warnings.catch_warnings():
@@ -343,24 +340,21 @@ def _start(
             os.environ["PYTHONPATH"] = python_path(entries)
             # Up to Ray 2.5x the head leaves a file open
             warnings.simplefilter("ignore", ResourceWarning)
-            _Connection.fork_server = fork_server = ForkServer(temp_dir)
+            fork_server = undo.enter_context(closing(ForkServer(temp_dir)))
             _Connection.servers = servers = _Servers(temp_dir, ports, port)
+            undo.callback(
+                servers.kill_all_processes, check_alive=False, allow_graceful=False, wait=True
+            )
             fork_server.start(server_pids()["raylet"], preload)
         address = servers.gcs_address.replace(_LOOPBACK, _LOOPBACK_MAPPED)
         _init(address)
-        write_targets(token_path.with_name(TARGETS), agents_of(ray.nodes()))
+        write_targets(targets, agents_of(ray.nodes()))
     except Exception as error:
-        _end_servers(temp_dir)
-        _restore_environment()
+        abandon()
         raise unreachable_error(f"Ray did not start: {first_line(error)}") from error
     _Connection.ours = True
-    _Connection.head = Head(
-        address,
-        own=True,
-        temp_dir=temp_dir,
-        token_path=token_path,
-        dashboard=f"http://127.0.0.1:{port}" if port else "",
-    )
+    url = f"http://{_LOOPBACK}:{port}" if port else ""
+    _Connection.head = Head(address, True, temp_dir, token_path, url)
 
 
 def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
@@ -372,7 +366,7 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
         cluster_id(address)
         context = _init(address, {"working_dir": working_dir} if working_dir else None)
     except Exception as error:
-        _restore_environment()
+        abandon()
         if isinstance(error, IndefiniteError):
             raise
         raise unreachable_error(
@@ -385,9 +379,7 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
 def cluster_id(address: str) -> bytes:
     """Return the id of a head's cluster, which changes when the head loses its state.
 
-    Raises:
-        IndefiniteError: E_UNREACHABLE.
-        ConnectionError: "auto" finds no cluster.
+    Raises E_UNREACHABLE, or ConnectionError if "auto" finds no cluster.
     """
     found = services.canonicalize_bootstrap_address(address)
     with init_grpc_channel(found, _CHANNEL_OPTIONS) as channel:
@@ -425,40 +417,14 @@ def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
     return context
 
 
-def _shut_down(head: Head) -> None:
-    ray.shutdown()
-    _Connection.ours = False
-    if head.temp_dir and head.token_path:
-        _end_servers(head.temp_dir)
-        head.token_path.unlink(missing_ok=True)
-        head.token_path.with_name(TARGETS).unlink(missing_ok=True)
-    _restore_environment()
-
-
-def _end_servers(temp_dir: Path) -> None:
-    servers, _Connection.servers = _Connection.servers, None
-    if servers is not None:
-        servers.kill_all_processes(check_alive=False, allow_graceful=False, wait=True)
-    fork_server, _Connection.fork_server = _Connection.fork_server, None
-    if fork_server is not None:
-        fork_server.close()
-    remove_head(temp_dir)
-    _Connection.ports.release()
-
-
 def _authentication(token_path: Path) -> dict[str, str | None]:
     return dict.fromkeys(_AUTH) | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_path)}
 
 
 def _change_environment(changes: dict[str, str | None]) -> None:
     ray_worker.keep_heads_private()
-    _Connection.environment = {name: os.environ.get(name) for name in changes}
+    _Connection.undo.callback(_apply, {name: os.environ.get(name) for name in changes})
     _apply(changes)
-
-
-def _restore_environment() -> None:
-    _apply(_Connection.environment)
-    _Connection.environment = {}
 
 
 def _set_variables(settings: dict[str, str | None]) -> None:
