@@ -151,7 +151,7 @@ def test_a_program_starts_the_deployment_itself_when_the_winner_dies_while_it_st
             winner.wait()
 
         clock = SimpleNamespace(monotonic=time.monotonic, sleep=dies)
-        monkeypatch.setattr(attachment, "time", clock)
+        monkeypatch.setattr("raytx.orchestrator.deploy.record.time", clock)
         monkeypatch.setattr("raytx.orchestrator.deploy.record.time", clock)
         with connect(tmp_path, app=APP) as client:
             assert client.deployment.owned

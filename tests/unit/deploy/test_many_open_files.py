@@ -70,7 +70,7 @@ def test_a_program_waits_for_the_end_of_its_deployment(
     small.stop()
     # The process ends once the program has seen that it runs
     monkeypatch.setattr(
-        "raytx.orchestrator.storage.processes.is_alive", lambda _: child.kill() or True
+        "raytx.orchestrator.storage.processes.is_local", lambda _: child.kill() or True
     )
     attachment.Deployment(small.directory, small.record, shop).wait_for_end()
     assert child.poll() is not None
