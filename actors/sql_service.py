@@ -64,12 +64,6 @@ class SqlService(Service):
         """See `Service.audit`; `db` shows the app's tables in the snapshot of `rows`."""
         return ServiceAudit({}, [])
 
-    def actor_class(self) -> type:
-        """The class that runs as the service's Ray actor."""
-        from raytx.actors.runtime.sql_actor import SqlServiceActor
-
-        return SqlServiceActor
-
     def reader(self, snapshot: Snapshot) -> LedgerReader:
         """Read a snapshot of the service's ledger; a copy in a directory lacks the app's tables."""
         from raytx.orchestrator.storage.postgres.app_transaction import call_on_snapshot

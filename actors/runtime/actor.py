@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -27,9 +27,9 @@ from raytx.actors.runtime.ledger import answer
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
-from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import QueryServer, refuse_all
-from raytx.actors.runtime.serializable import SerializableRunner, runner_for
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
 from raytx.orchestrator.core.ids import partition_in
@@ -48,12 +48,11 @@ from raytx.orchestrator.core.messages import (
     decode_batch,
 )
 from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import FaultSettings, LogLevel
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
 from raytx.orchestrator.runtime.actor import Actor, Process
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
@@ -62,7 +61,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from raytx.actors.runtime.ledger import Key
-    from raytx.actors.runtime.operation import BoundService, Operation
+    from raytx.actors.runtime.operation import Operation
     from raytx.actors.runtime.tracing import ServiceSpans
     from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 
@@ -88,39 +87,25 @@ _QUERIES = msgspec.msgpack.Decoder(QueryBatch)
 class ServiceProcess(Process):
     """The process of a service, with the app and the database that are there."""
 
-    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        """Import the app, and return the service's operations by name.
-
-        Raises:
-            DefiniteError: E_CONFIG: the app cannot be imported, or has no such service, or that
-                lacks a setting.
-        """
-        found = load_service(spec)
+    def load_service(self, spec: ParticipantSpec) -> Participant:
+        """Import the app, and return the service; raises E_CONFIG if it cannot be used."""
+        found = self.load_app(spec.app).by_service.get(spec.name)
+        if found is None:
+            raise config_error(f"app {spec.app!r} has no service {spec.name!r}")
         found.check_settings()
-        return cast("BoundService", found).bound
+        return found
 
-    def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
-        """Return the service's queries by name; the errors are those of `load_operations`."""
-        return bind_queries(load_service(spec))
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        return operations_of(service)
 
-    def open_store(self, spec: ParticipantSpec) -> Store:
+    def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
         """Open the service's database as its new owner.
 
         Raises:
             StoreError: its disk or its server fails; it can be tried again.
             DefiniteError: the database is refused.
         """
-        return Store(place_at(spec.data_dir).open_service(spec.name, spec.run))
-
-    def make_runner(
-        self,
-        spec: ParticipantSpec,
-        operations: Mapping[str, Operation],
-        store: Store,
-        provider: Provider,
-    ) -> BatchRunner:
-        """Make what runs the service's batches."""
-        return runner_for(spec.name, operations, store, provider)
+        return Store(tables_of(service, spec))
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
         """Find out what the last process was running when it ended; None if none has crashed."""
@@ -170,6 +155,7 @@ class ServiceActor(Actor):
         # How many messages of `_batch` and `_pending`, in this order, were reported as waiting
         self._reported = 0
         self._writer = process.make_writer(f"store-{spec.name}", self._failed)
+        self._service: Participant
         self._store: Store
         self._runner: BatchRunner
         # Without simulated faults and spans, for snapshots
@@ -229,7 +215,7 @@ class ServiceActor(Actor):
         if self._state != "serving" and not await self._serves():
             return refuse_all(batch.queries, *self._why_not_serving())
         if self._query_server is None:
-            found = self._process.load_queries(self._spec)
+            found = queries_of(self._service, self._store.tables)
             self._query_server = QueryServer(
                 self._spec.name, found, self._store, self._writer, self._runner.quarantine
             )
@@ -291,7 +277,8 @@ class ServiceActor(Actor):
             self._spec.name, self._spec.data_dir, self._settings.log_level
         )
         thread = self._call_thread
-        self._operations = operations = self._process.load_operations(self._spec)
+        self._service = self._process.load_service(self._spec)
+        self._operations = operations = self._process.load_operations(self._service)
         self._store = await self._open_with_retries(self._open_store)
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
@@ -303,8 +290,7 @@ class ServiceActor(Actor):
             operations = self._trace(self._settings.tracing, operations)
         policy = self._settings.flow_control().breaker
         provider = Provider(self._spec.name, policy, self._monotonic_s)
-        making = partial(self._process.make_runner, self._spec, operations, self._store, provider)
-        held = await self._writer.result(partial(self._open_runner, making))
+        held = await self._writer.result(partial(self._open_runner, operations, provider))
         self._async_calls = AsyncCalls(
             self._spec.name,
             operations,
@@ -338,9 +324,9 @@ class ServiceActor(Actor):
         if len(held) >= RECOVERED_MAX:
             self._spawn(self._sweep_open_steps(held[-1]))
 
-    def _open_runner(self, make: Callable[[], BatchRunner]) -> list[Key]:
+    def _open_runner(self, operations: Mapping[str, Operation], provider: Provider) -> list[Key]:
         """Make the runner, and return the first open steps."""
-        self._runner = runner = make()
+        self._runner = runner = runner_of(self._service, operations, self._store, provider)
         runner.check_kind()
         if isinstance(runner, SerializableRunner):
             self._locking = runner
@@ -366,7 +352,7 @@ class ServiceActor(Actor):
 
     async def _open_store(self) -> Store | None:
         """Open the database; None while its disk is full or fails."""
-        opening = partial(self._process.open_store, self._spec)
+        opening = partial(self._process.open_store, self._spec, self._service)
         store, failure = await self._writer.result(partial(_try_open, opening))
         if store is None:
             self._report_unavailable(failure, self._spec.name)
@@ -520,7 +506,7 @@ class ServiceActor(Actor):
         if work.command.kind is Kind.PREPARE:
             self._in_doubt.refresh((work.command.transaction, work.command.step), now_ms)
 
-    def _log_reply(self, event: str, level: LogLevel, reply: Reply, status: str) -> None:
+    def _log_reply(self, event: str, level: str, reply: Reply, status: str) -> None:
         log_event(
             event,
             level=level,
@@ -726,14 +712,6 @@ class ServiceActor(Actor):
             code=error.code,
             message=error.message,
         )
-
-
-def load_service(spec: ParticipantSpec) -> Participant:
-    """Import the app, and return the service; raises E_CONFIG where it has none of this name."""
-    found = load_app(spec.app).by_service.get(spec.name)
-    if found is None:
-        raise DefiniteError(ErrorCode.CONFIG, f"app {spec.app!r} has no service {spec.name!r}")
-    return found
 
 
 def _of(batch: CommandBatch, *kinds: Kind) -> list[Command]:

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
-from raytx.actors.runtime.batch import BatchRunner, Outcome, Work, call_outside
+from raytx.actors.runtime.batch import Outcome, Work, call_outside
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.query import Query, bind_queries
-from raytx.actors.runtime.serializable import runner_for
+from raytx.actors.runtime.query import Query
+from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
 from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import ledger_row, locked_step
@@ -56,7 +56,6 @@ if TYPE_CHECKING:
 
     from raytx.actors.runtime.ledger import Key
     from raytx.actors.runtime.operation import BoundService
-    from raytx.actors.runtime.provider import Provider
     from raytx.orchestrator.core.messages import Command
     from raytx.orchestrator.runtime.participant import Watch
 
@@ -80,7 +79,7 @@ class LocalService:
     ) -> None:
         self.tables = open_tables(journal)
         self.store = Store(self.tables)
-        self._operations, self._queries = operations_of(service), _queries_of(service, self.tables)
+        self._operations, self._queries = operations_of(service), queries_of(service, self.tables)
         if watch is not None:
             self._operations = watched(self._operations, watch)
             self._queries = {
@@ -158,37 +157,6 @@ class LocalService:
             Mail(peer, encode(ReplyBatch(SCHEMA_VERSION, replies)))
             for peer, replies in by_peer.items()
         ]
-
-
-def operations_of(service: Any) -> Mapping[str, Operation]:
-    """Return a service's operations as its actor runs them."""
-    if not service.has_own_tables:
-        return cast("BoundService", service).bound
-    from raytx.actors.runtime.sql_actor import with_connection  # noqa: PLC0415 - psycopg is an extra
-
-    return with_connection(service.bound)
-
-
-def runner_of(
-    service: Any,
-    operations: Mapping[str, Operation],
-    store: Store,
-    provider: Provider | None = None,
-) -> BatchRunner:
-    """Make the batch runner that the service's actor uses."""
-    if not service.has_own_tables:
-        return runner_for(service.name, operations, store, provider)
-    from raytx.actors.runtime.sql_actor import SqlBatchRunner  # noqa: PLC0415
-
-    return SqlBatchRunner(service, operations, store, provider)
-
-
-def _queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
-    if not service.has_own_tables:
-        return bind_queries(service)
-    from raytx.actors.runtime.sql_actor import queries_on  # noqa: PLC0415
-
-    return queries_on(tables, service)
 
 
 @cache

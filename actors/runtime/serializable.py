@@ -312,14 +312,6 @@ class SerializableRunner(BatchRunner):
     _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
 
 
-def runner_for(
-    service: str, operations: Mapping[str, Operation], store: Store, provider: Provider | None
-) -> BatchRunner:
-    """Make the runner for a service whose state is in its store."""
-    locks = any(operation.locks for operation in operations.values())
-    return (SerializableRunner if locks else BatchRunner)(service, operations, store, provider)
-
-
 class KeysUsed:
     """A `Layer` that notes the keys which one step reads, and keeps the step's writes."""
 

@@ -219,12 +219,11 @@ class LocalParticipant(Protocol):
 
     It has no threads: the test calls `turn` while it is `busy`, and `answer` for every key in
     `asked`.
-
-    Attributes:
-        asked: (transaction, step) whose asynchronous part has started and not answered.
     """
 
-    asked: list[tuple[str, str]]
+    @property
+    def asked(self) -> list[tuple[str, str]]:
+        """The steps whose external call has started and not returned."""
 
     @property
     def busy(self) -> bool:

@@ -98,5 +98,5 @@ def test_a_missing_setting_is_named_before_anything_is_created(tmp_path: Path) -
     # On a cluster that is joined, the service's process may have another environment
     spec = ParticipantSpec("cards", path, str(data), "", "", b"")
     with pytest.raises(DefiniteError, match="set RAYTX_PAYMENT_URL"):
-        ServiceProcess().load_operations(spec)
+        ServiceProcess().load_service(spec)
     assert not data.exists()

@@ -26,7 +26,7 @@ from raytx.actors.runtime import batch
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.query_server import TookTooLongError
-from raytx.actors.runtime.sql_actor import SqlBatchRunner, queries_on, with_connection
+from raytx.actors.runtime.sql_runner import SqlBatchRunner, queries_on, with_connection
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import Command, Kind, Status

@@ -48,7 +48,7 @@ _OF_A_PROCESS = frozenset({"id", "hash"})
 # The timestamps of log lines and the timeouts of the database driver do not affect any result
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
 # It times the handlers of a `SqlService`
-_SQL_RUNTIME = "raytx.actors.runtime.sql_actor"
+_SQL_RUNTIME = "raytx.actors.runtime.sql_runner"
 _RUNTIME = ("raytx.orchestrator.", "raytx.actors.runtime.")
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
 # The instance behind the functions of the module `random`.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -19,21 +19,16 @@ from raytx.actors.runtime.async_calls import (
     CallThread,
     undoes_unknown,
 )
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.local import operations_of, runner_of
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
-from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
-from raytx.actors.service import Service
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision
 from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.orchestrator.testing.simulation.failure_coverage import Failure
@@ -75,27 +70,18 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         server = self.actor._server  # noqa: SLF001
         server.put = partial(self._put, server.put)
 
-    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        operations = dict(operations_of(self.cluster.app.by_service[spec.name]))
+    def load_service(self, spec: ParticipantSpec) -> Participant:
+        return self.cluster.app.by_service[spec.name]
+
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        operations = dict(super().load_operations(service))
         for name, inner in operations.items():
             if inner.asks or self.cluster.refusals:
                 operations[name] = _SimulatedOperation(**inner.parts(), inner=inner, service=self)
         return operations
 
-    def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
-        return cast("Service", self.cluster.app.by_service[spec.name]).bound_queries
-
-    def open_store(self, spec: ParticipantSpec) -> Store:
+    def open_store(self, spec: ParticipantSpec, _service: Participant) -> Store:
         return Store(self.cluster.stores.open_service(spec.name))
-
-    def make_runner(
-        self,
-        spec: ParticipantSpec,
-        operations: Mapping[str, Operation],
-        store: Store,
-        provider: Provider,
-    ) -> BatchRunner:
-        return runner_of(self.cluster.app.by_service[spec.name], operations, store, provider)
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
         """Have none: a simulated process never exits within a handler."""

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from raytx.actors.runtime import actor as actor_module
 from raytx.actors.runtime import query_server, views
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
-from raytx.actors.runtime.query import bind_queries
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.messages import (
     CommandBatch,
@@ -77,13 +76,10 @@ class Rig(ServiceProcess):
 
     def open_quarantine(self, *_) -> None: ...
 
-    def load_operations(self, _):
-        return self.service.bound
+    def load_service(self, _):
+        return self.service
 
-    def load_queries(self, _):
-        return bind_queries(self.service)
-
-    def open_store(self, _):
+    def open_store(self, *_):
         return Store(MemoryServiceTables(self.journal))
 
     async def register(self, *_):

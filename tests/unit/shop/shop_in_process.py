@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raytx.actors.runtime.batch import Work
-from raytx.actors.runtime.serializable import runner_for
+from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.coordinator import Coordinator
@@ -47,7 +47,7 @@ class Shop:
         self.log = LogStore(place.open_log("run"), "run", RETENTION_MS, clock=lambda: self.now_ms)
         self.stores = {name: Store(place.open_service(name, "run")) for name in app.by_service}
         self.runners = {
-            service.name: runner_for(service.name, service.bound, self.stores[service.name], None)  # type: ignore[attr-defined]
+            service.name: runner_of(service, service.bound, self.stores[service.name])  # type: ignore[attr-defined]
             for service in app.services
         }
         self.core = Coordinator(

@@ -1,4 +1,4 @@
-"""The actor of a `SqlService`: a batch is one transaction of PostgreSQL, a step one savepoint."""
+"""Runs a `SqlService`: a batch is one PostgreSQL transaction, and a step is one savepoint."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from raytx.actors.runtime.actor import ServiceActor, ServiceProcess, load_service
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.query import bind_queries
@@ -26,8 +25,6 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
     is_conflict,
 )
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.storage.tables import service_kind
 from raytx.orchestrator.user_code import describe_failure
 
 if TYPE_CHECKING:
@@ -36,7 +33,6 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.operation import Operation
     from raytx.actors.runtime.provider import Provider
     from raytx.actors.runtime.query import Query
-    from raytx.orchestrator.runtime.participant import ParticipantSpec
 
 # After a step has waited for a lock in vain, no step waits for so many times `lock_timeout_ms`
 NO_WAIT_FACTOR: Final = 10
@@ -55,39 +51,6 @@ class SqlLimits(Protocol):
     lock_timeout_ms: int
     statement_timeout_ms: int
     batch_max: int
-
-
-class SqlServiceActor(ServiceActor):
-    """Runs one `SqlService`; see `ServiceActor`."""
-
-    def __init__(self, spec: ParticipantSpec, owner: Any | None = None) -> None:
-        super().__init__(spec, owner, SqlServiceProcess())
-
-
-class SqlServiceProcess(ServiceProcess):
-    """Gives handlers and queries a connection where others get the state."""
-
-    def load_operations(self, spec: ParticipantSpec) -> Mapping[str, Operation]:
-        return with_connection(super().load_operations(spec))
-
-    def load_queries(self, spec: ParticipantSpec) -> Mapping[str, Query]:
-        """See `ServiceProcess`; the store is open."""
-        return queries_on(self._tables, _limits_of(spec))
-
-    def open_store(self, spec: ParticipantSpec) -> Store:
-        url = find_url(spec.data_dir)
-        assert url is not None
-        self._tables = AppTables(url, service_kind(spec.name), spec.run)
-        return Store(self._tables)
-
-    def make_runner(
-        self,
-        spec: ParticipantSpec,
-        operations: Mapping[str, Operation],
-        store: Store,
-        provider: Provider,
-    ) -> BatchRunner:
-        return SqlBatchRunner(_limits_of(spec), operations, store, provider)
 
 
 class SqlBatchRunner(BatchRunner):
@@ -254,7 +217,3 @@ class _Savepoint(OperationState):
 
 def _in_savepoint(handler: Callable[..., Any], savepoint: _Savepoint, *arguments: Any) -> Any:
     return savepoint.call(handler, *arguments)
-
-
-def _limits_of(spec: ParticipantSpec) -> SqlLimits:
-    return cast("SqlLimits", load_service(spec))

@@ -1,0 +1,57 @@
+"""The parts of the runtime that differ between a `SqlService` and the other kinds of service."""
+
+# ruff: noqa: PLC0415 - psycopg is an extra
+
+from collections.abc import Mapping
+from typing import Any
+
+from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.query import Query, bind_queries
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.tables import ServiceTables, service_kind
+
+
+def tables_of(service: Any, spec: ParticipantSpec) -> ServiceTables:
+    if not service.has_own_tables:
+        return place_at(spec.data_dir).open_service(spec.name, spec.run)
+    from raytx.orchestrator.storage.postgres.app_tables import AppTables
+    from raytx.orchestrator.storage.postgres.url import find_url
+
+    url = find_url(spec.data_dir)
+    assert url is not None
+    return AppTables(url, service_kind(spec.name), spec.run)
+
+
+def operations_of(service: Any) -> Mapping[str, Operation]:
+    if not service.has_own_tables:
+        return dict(service.bound)
+    from raytx.actors.runtime.sql_runner import with_connection
+
+    return with_connection(service.bound)
+
+
+def queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
+    if not service.has_own_tables:
+        return bind_queries(service)
+    from raytx.actors.runtime.sql_runner import queries_on
+
+    return queries_on(tables, service)
+
+
+def runner_of(
+    service: Any,
+    operations: Mapping[str, Operation],
+    store: Store,
+    provider: Provider | None = None,
+) -> BatchRunner:
+    if not service.has_own_tables:
+        kind = SerializableRunner if service.is_serializable else BatchRunner
+        return kind(service.name, operations, store, provider)
+    from raytx.actors.runtime.sql_runner import SqlBatchRunner
+
+    return SqlBatchRunner(service, operations, store, provider)
