@@ -390,6 +390,8 @@ class TakeRequest(Wire, frozen=True):
     pid: int
     # Changes at every `up`; restarts are counted within one run
     deployment_run: str
+    # Continues a reply that `has_more`: the id of its last transaction
+    after: str = ""
 
 
 class TakeReply(Wire, frozen=True):
@@ -406,6 +408,8 @@ class TakeReply(Wire, frozen=True):
     # The log's sequence and history: see `Position`
     stamp: int = 0
     history: str = ""
+    # More transactions are open than one reply can carry
+    has_more: bool = False
 
 
 def encode(value: Wire) -> bytes:
