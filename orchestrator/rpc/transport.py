@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import CommandBatch, Inquiry, Position
@@ -112,7 +113,15 @@ class RemoteLog:
         return _APPEND.decode(await self._append.call(encode(request)))
 
     async def take(self, request: TakeRequest) -> TakeReply:
-        return _TAKE.decode(await self._take.call(encode(request)))
+        """Take partitions, and collect their open transactions from as many replies as needed."""
+        taken = _TAKE.decode(await self._take.call(encode(request)))
+        while taken.has_more:
+            rest = replace(request, after=taken.open[-1].begun.transaction)
+            part = _TAKE.decode(await self._take.call(encode(rest)))
+            if part.epochs != taken.epochs:
+                raise unreachable_error("the partitions changed their owner during the takeover")
+            taken = replace(part, open=taken.open + part.open)
+        return taken
 
     async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
         return await self._load_in_parts(keys, transactions, sleepers_by_id=False)

@@ -60,6 +60,8 @@ CANCELLED_DUE_MAX = 1_024
 # Of the stored transactions in one reply; a larger one travels alone. Without this limit, a reply
 # could take longer than its call may, at every retry.
 REPLY_BYTES_MAX = 32 * 1024 * 1024
+# A takeover needs all its parts, and each of them costs a commit
+TAKE_BYTES_MAX = 4 * REPLY_BYTES_MAX
 # The records whose rules may need more of an open transaction than memory has
 _READ_TABLES = frozenset({Act, Staged, Woken, Signalled})
 _NO_SHARD = ShardProgress("", "", 0, 0)
@@ -264,6 +266,9 @@ class LogStore:
             asked = set(request.partitions)
             held = self._open | self._unsettled
             open_ids = [txn for txn, transaction in held.items() if transaction.partition in asked]
+            open_ids = sorted(txn for txn in open_ids if txn > request.after)
+            sizes = self.tables.sizes(open_ids)
+            count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
             stored = [
                 replace(
                     one,
@@ -271,7 +276,7 @@ class LogStore:
                     predates_loss=one.predates_loss
                     or epoch_of(one.begun.transaction) < self.tables.loss_epoch,
                 )
-                for one in self.tables.stored(open_ids)
+                for one in self.tables.stored(open_ids[:count])
             ]
         self._owners.update(owners)
         stored.sort(key=lambda transaction: transaction.begun.transaction)
@@ -285,6 +290,7 @@ class LogStore:
             self._memory.pauses,
             self.last_record,
             self.tables.history,
+            count < len(open_ids),
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:

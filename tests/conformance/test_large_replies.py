@@ -11,8 +11,9 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, wait
-from raytx.orchestrator.core.records import DueRequest, Woken
+from raytx.orchestrator.core.records import DueRequest, TakeRequest, Woken
 from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import RemoteLog
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.storage.engines import place_at
@@ -82,6 +83,28 @@ async def test_an_append_is_answered_in_parts(log, kind) -> None:
     answered = [await results.get() for _ in ids]
     assert [record for record, _ in answered] == records
     assert [result.stored.begun.transaction for _, result in answered] == ids
+    assert max(sizes) < BYTES_MAX
+
+
+async def test_open_transactions_are_taken_in_parts(log, monkeypatch) -> None:
+    monkeypatch.setattr(store, "TAKE_BYTES_MAX", BYTES_MAX)
+    ids, sizes, rivals = large_sleepers(log), [], ["rival"]
+    for txn in ids:
+        log.append(Woken(txn, 0, NOW + WEEKS_MS))
+
+    async def take(payload):
+        if sizes and rivals:
+            log.take(rivals.pop())
+        answer = encode(log.store.take(actor._TAKE.decode(payload), NOW))
+        sizes.append(len(answer))
+        return answer
+
+    remote = RemoteLog(lambda *_: SimpleNamespace(call=take))
+    request = TakeRequest(1, 0, "second", [7], 1, "run")
+    # The first part may be stale once another incarnation has owned the partition
+    with pytest.raises(IndefiniteError, match="changed their owner"):
+        await remote.take(request)
+    assert [one.begun.transaction for one in (await remote.take(request)).open] == ids
     assert max(sizes) < BYTES_MAX
 
 
