@@ -1,7 +1,5 @@
 """`Service` and `SerializableService`: plain classes with methods for each operation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
 from typing import Any

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,8 +24,9 @@ from raytx.actors.runtime.async_calls import (
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Outcome, Work, finish_first, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
-from raytx.actors.runtime.ledger import answer
+from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.metrics import ServiceMeter
+from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
 from raytx.actors.runtime.query_server import QueryServer, refuse_all
@@ -53,17 +55,13 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
 from raytx.orchestrator.runtime.actor import Actor, Process
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from raytx.actors.runtime.ledger import Key
-    from raytx.actors.runtime.operation import Operation
     from raytx.actors.runtime.tracing import ServiceSpans
-    from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 
 REGISTER_S = 5.0
 REGISTER_RETRY_S_MIN = 0.05

@@ -13,14 +13,17 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import UNASKED, Outcome, RefusedRequest, call_outside
+from raytx.actors.runtime.batch import UNASKED, Outcome, RefusedRequest, Work, call_outside
+from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import CALLING
-from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALLS_MAX
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
@@ -35,13 +38,6 @@ from raytx.orchestrator.user_code import (
     traceback_end,
 )
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from raytx.actors.runtime.batch import Work
-    from raytx.actors.runtime.ledger import Key
-    from raytx.actors.runtime.operation import Operation
-    from raytx.actors.runtime.provider import Provider
-    from raytx.orchestrator.core.messages import Command
 
 # How many calls of a service run at once, unless the settings say otherwise
 CALLS_AT_ONCE_MAX = 256

@@ -6,8 +6,8 @@ no Ray, no clock and no waiting here.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -16,9 +16,12 @@ from pydantic import BaseModel, ValidationError
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
 from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.locks import LockRow, LockTable
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
+from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
+from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Before, UndoLog
 from raytx.orchestrator.core.ids import partition_of, partitions_in
 from raytx.orchestrator.core.messages import Command, Inquiry, Kind, Reply, Status
@@ -35,13 +38,6 @@ from raytx.orchestrator.user_code import (
     traceback_end,
 )
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from raytx.actors.runtime.locks import LockRow, LockTable
-    from raytx.actors.runtime.provider import Provider
-    from raytx.actors.runtime.store import Retention, Store
 
 # Prepared steps whose decoded request and result are kept in memory for their commit
 PREPARED_STEPS_MAX = 4_096

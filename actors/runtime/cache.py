@@ -1,7 +1,5 @@
 """Saves reads from the store: bounded caches, and guesses of the keys that a batch will read."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -4,26 +4,21 @@ They wrap the service's operations, so that without them there is no extra code.
 follows from the seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Operation, Refused
+from raytx.actors.runtime.state import State
 from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from pydantic import BaseModel
-
-    from raytx.actors.runtime.state import State
-    from raytx.orchestrator.core.settings import FaultSettings
 
 SIMULATED_DECLINE = "SIMULATED_DECLINE"
 _DRAW_RANGE = 1 << 32

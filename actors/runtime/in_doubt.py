@@ -1,15 +1,9 @@
 """Which steps have been prepared for too long, and when to ask for their decision; pure."""
 
-from __future__ import annotations
+from collections.abc import Collection, Iterable
 
-from typing import TYPE_CHECKING
-
+from raytx.actors.runtime.ledger import Key
 from raytx.orchestrator.core.retry import RetryPolicy
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from raytx.actors.runtime.ledger import Key
 
 ASK_AGAIN_MS_MAX = 60_000
 

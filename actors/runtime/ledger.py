@@ -4,10 +4,9 @@
 docs/explanation/protocol.md has the same table, generated from this one. All functions are pure.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection
 from enum import Enum, IntEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -17,9 +16,6 @@ from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.values.codec import plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 # Transaction and step
 Key = tuple[str, str]

@@ -4,18 +4,18 @@ Handlers, ledger and batches are those of a deployment. The contract check also 
 of a handler.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
+from pydantic import BaseModel
 
 from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import Outcome, Work, call_outside
-from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.ledger import Key, RowState
+from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
 from raytx.actors.runtime.state import QueryState, State, paged
@@ -24,6 +24,7 @@ from raytx.actors.runtime.store_reader import ledger_row, locked_step
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
+    Command,
     CommandBatch,
     Kind,
     Reply,
@@ -39,6 +40,7 @@ from raytx.orchestrator.runtime.participant import (
     Mail,
     ServiceAudit,
     StepState,
+    Watch,
 )
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import (
@@ -48,16 +50,6 @@ from raytx.orchestrator.storage.memory.service_tables import (
 )
 from raytx.orchestrator.storage.tables import PURGED
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from pydantic import BaseModel
-
-    from raytx.actors.runtime.ledger import Key
-    from raytx.actors.runtime.operation import BoundService
-    from raytx.orchestrator.core.messages import Command
-    from raytx.orchestrator.runtime.participant import Watch
 
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 # By value; faster than the name of each member

@@ -1,20 +1,15 @@
 """The metrics of a service."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
+from raytx.actors.runtime.in_doubt import InDoubtTracker
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from raytx.actors.runtime.in_doubt import InDoubtTracker
-    from raytx.actors.runtime.serializable import SerializableRunner
-    from raytx.actors.runtime.store import Store
 
 _KINDS, _STATUSES = list(Kind), list(Status)
 

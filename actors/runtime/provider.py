@@ -1,21 +1,16 @@
 """Tracks whether an external provider is available, from the calls of `async def` handlers."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from email.message import Message
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.error import URLError
 
 from raytx.actors.runtime.cache import LruCache
 from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerPolicy, BreakerState
 from raytx.orchestrator.telemetry.event_log import log_event
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 # How many failing transactions are remembered
 FAILING_MAX = 65_536

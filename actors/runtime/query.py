@@ -1,7 +1,5 @@
 """A query of a service: reads the state, and answers without a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

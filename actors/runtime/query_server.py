@@ -1,7 +1,5 @@
 """Answers a service's queries between its batches, so that they see only committed data."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import threading
@@ -10,20 +8,18 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
+from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.views import View
 from raytx.orchestrator.core.messages import QueryReply, QueryRequest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
+from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.user_code import location_of
-
-if TYPE_CHECKING:
-    from raytx.actors.runtime.store import Store
-    from raytx.actors.runtime.views import View
-    from raytx.orchestrator.storage.writer_thread import Writer
 
 # Queries of all clients that may be queued
 WAITING_MAX = 10_000

@@ -4,11 +4,10 @@ A yes vote is a lock row with the step's buffered writes. A commit applies the r
 execution without calling the app's code. Only then does a step get a ledger row.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -38,8 +37,10 @@ from raytx.actors.runtime.locks import (
     Waiter,
     Writes,
 )
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.operation import Operation, Refused
+from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.state import BatchState, Items, OperationState
+from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.ids import began_ms_of, partition_of
 from raytx.orchestrator.core.messages import (
@@ -54,13 +55,6 @@ from raytx.orchestrator.core.messages import (
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from raytx.actors.runtime.operation import Operation
-    from raytx.actors.runtime.provider import Provider
-    from raytx.actors.runtime.store import Retention, Store
 
 # A waiter's key is repeated in replies, reports and errors
 KEY_SHOWN_CHARS_MAX: Final = 256

@@ -1,16 +1,17 @@
 """Runs a `SqlService`: a batch is one PostgreSQL transaction, and a step is one savepoint."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
 from raytx.actors.runtime.ledger import Key, answer
-from raytx.actors.runtime.query import bind_queries
+from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import QUERY_S_MAX
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
@@ -26,13 +27,6 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
 )
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
 from raytx.orchestrator.user_code import describe_failure
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from raytx.actors.runtime.operation import Operation
-    from raytx.actors.runtime.provider import Provider
-    from raytx.actors.runtime.query import Query
 
 # After a step has waited for a lock in vain, no step waits for so many times `lock_timeout_ms`
 NO_WAIT_FACTOR: Final = 10

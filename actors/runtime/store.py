@@ -8,8 +8,9 @@ fails.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -26,10 +27,6 @@ from raytx.orchestrator.storage.tables import (
     is_whole_lock,
     lock_row,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
 
 # Sizes of the caches
 STATE_ENTRIES_MAX = 50_000

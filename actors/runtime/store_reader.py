@@ -2,11 +2,9 @@
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
-from __future__ import annotations
-
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -19,10 +17,6 @@ from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep, Servic
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, StoreError
 from raytx.orchestrator.values.redaction import redact
-
-if TYPE_CHECKING:
-    pass
-
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
 _MODE_NAMES = {SHARED: "shared", INSERT: "insert", EXCLUSIVE: "exclusive"}

@@ -1,27 +1,20 @@
 """A service's spans: one for each message, from its arrival until its effect is durable."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from opentelemetry import trace
 from opentelemetry.trace import Span, SpanKind, StatusCode
+from pydantic import BaseModel
 
+from raytx.actors.runtime.batch import Outcome
 from raytx.actors.runtime.operation import Operation
-from raytx.orchestrator.core.messages import Kind, Status
+from raytx.actors.runtime.state import State
+from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.core.trace_context import parse
 from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from pydantic import BaseModel
-
-    from raytx.actors.runtime.batch import Outcome
-    from raytx.actors.runtime.state import State
-    from raytx.orchestrator.core.messages import Command
 
 _FAILED = frozenset({Status.ERROR, Status.VIOLATION, Status.FENCED})
 MessageKey = tuple[str, str, Kind, int]

@@ -4,26 +4,21 @@ The service may be ahead of the position, so it keeps an undo log of its recent 
 be behind, so the view commits the steps that are decided, and rolls back all other holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, NamedTuple
 
 from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.locks import LockRow, LockTable, Writes
+from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
 from raytx.actors.runtime.query import failed_read
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
+from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.messages import Command, CommandBatch, Committing, Kind, Position
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.user_code import context_maker, is_app_error
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from raytx.actors.runtime.locks import LockRow, LockTable, Writes
-    from raytx.actors.runtime.operation import Operation
-    from raytx.actors.runtime.store import Store
 
 # How far the undo log reaches back
 UNDO_MS: Final = 2_000

@@ -1,16 +1,12 @@
 """An event loop with simulated time: when nothing is ready, its clock jumps to the next timer."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Coroutine
+from typing import Any, TypeVar
 
 from raytx.orchestrator.errors import OutsideCall
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
 
 T = TypeVar("T")
 

@@ -16,6 +16,7 @@ The design follows from https://docs.stripe.com/api/idempotent_requests:
 from __future__ import annotations
 
 import os
+from collections.abc import AsyncIterator, Mapping
 from http import HTTPStatus
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -29,6 +30,7 @@ from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
+    HttpAnswer,
     UnknownEffectError,
     configured_proxy,
     is_http_url,
@@ -37,11 +39,7 @@ from raytx.orchestrator.rpc.http_connections import (
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-
     import httpx2
-
-    from raytx.orchestrator.rpc.http_connections import HttpAnswer
 
 URL_VARIABLE, KEY_VARIABLE = "RAYTX_PAYMENT_URL", "RAYTX_PAYMENT_SECRET"
 # Without it, the account's default version applies. Later versions reject `payment_method_types`,
