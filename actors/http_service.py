@@ -15,7 +15,7 @@ from functools import partial
 from http import HTTPStatus
 from http.client import responses
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, RootModel, ValidationError
 
@@ -35,6 +35,10 @@ from raytx.orchestrator.values.json_documents import json_form, read_model
 
 if TYPE_CHECKING:
     import httpx2
+
+
+# Of a request and of its result
+_Models = tuple[type[BaseModel], type[BaseModel]]
 
 
 class JsonObject(RootModel[dict[str, Any]]):
@@ -108,11 +112,6 @@ class HttpService(Service):
         }
 
 
-class _Models(NamedTuple):
-    request: type[BaseModel]
-    result: type[BaseModel]
-
-
 class _Participant:
     """Sends a service's messages and reads the answers; `variable` names the secret in errors."""
 
@@ -149,14 +148,12 @@ class _Participant:
     async def commit(
         self, message: str, call: Call, request: BaseModel, result: BaseModel
     ) -> Refused | None:
-        """Make final what was prepared."""
         found = await self._finish(message, call, request, result)
         return found if isinstance(found, Refused) else None
 
     async def roll_back(
         self, message: str, call: Call, request: BaseModel, result: BaseModel | None
     ) -> None:
-        """Undo what was prepared, if anything was."""
         found = await self._finish(message, call, request, result)
         if isinstance(found, Refused):
             problem = f"refused, which a rollback must not be: {found.code} {found.message}"
@@ -234,12 +231,13 @@ def _declared(
     participant: _Participant, name: str, models: _Models, call_ms_max: int, *, prepares: bool
 ) -> Operation:
     message = f"{name}.{'prepare' if prepares else 'perform'}"
+    request, result = models
     return Operation(
         name=name,
         prepares=prepares,
-        request=models.request,
-        result=models.result,
-        run=partial(participant.run, message, models.result),
+        request=request,
+        result=result,
+        run=partial(participant.run, message, result),
         commit=partial(participant.commit, f"{name}.commit") if prepares else None,
         rollback=partial(participant.roll_back, f"{name}.rollback") if prepares else None,
         is_async=True,
@@ -247,9 +245,7 @@ def _declared(
     )
 
 
-def _models(
-    service: str, declared: Iterable[str] | Mapping[str, tuple[type[BaseModel], type[BaseModel]]]
-) -> dict[str, _Models]:
+def _models(service: str, declared: Iterable[str] | Mapping[str, _Models]) -> dict[str, _Models]:
     """Check what a service declares; without models, requests and results are JSON objects."""
     if isinstance(declared, str):
         raise _argument_error(
@@ -266,7 +262,7 @@ def _models(
         models = declared[name] if isinstance(declared, Mapping) else (JsonObject, JsonObject)
         if (
             not isinstance(models, tuple)
-            or len(models) != len(_Models._fields)
+            or len(models) != 2  # noqa: PLR2004 - request and result
             or not all(isinstance(one, type) and issubclass(one, BaseModel) for one in models)
         ):
             raise _argument_error(
@@ -274,7 +270,7 @@ def _models(
                 "operations",
                 f"must have two pydantic models for {name!r}: (request, result)",
             )
-        found[name] = _Models(*models)
+        found[name] = models
     return found
 
 

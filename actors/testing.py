@@ -63,6 +63,8 @@ class ServiceBench:
         self.rows: dict[tuple[str, str], LedgerRow] = {}
         self._encoded_results: dict[tuple[str, str], bytes] = {}
         self._locks = LockTable()
+        # The writes of the latest handler
+        self._scratch = OperationState(self.state.layer())
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:
         """Prepare an operation.
@@ -145,18 +147,13 @@ class ServiceBench:
         answer = (
             run_on_app_loop(operation.call_external(command, model)) if operation.asks else None
         )
-        before = self.state.snapshot()
         result = self._call(partial(operation.start, command), model, answer)
-        refused = isinstance(result, Refused)
-        if refused or isinstance(result, NotYet):
-            self.state.restore(before)
         if isinstance(result, NotYet):
             return result
-        try:
-            encoded = b"" if refused else _encode_result(operation, result)
-        except DefiniteError:
-            self.state.restore(before)
-            raise
+        encoded = b""
+        if not isinstance(result, Refused):
+            encoded = _encode_result(operation, result)
+            self._keep()
         self._add_row(command, state, result, encoded)
         return result
 
@@ -191,7 +188,7 @@ class ServiceBench:
             raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
         for lock in self._locks.release(transaction, ALL_EXECUTIONS):
             if state == "COMMITTED":
-                self.state.apply(lock.writes)
+                self.state.layer().writes.update(lock.writes)
             key = (transaction, lock.row.step)
             self.rows[key] = msgspec.structs.replace(self.rows[key], state=state, finished_ms=1)
         self._locks.settle()
@@ -233,17 +230,17 @@ class ServiceBench:
                 return refused
         else:
             self._call(partial(operation.finish, command), request, result)
+            self._keep()
         self.rows[transaction, name] = msgspec.structs.replace(row, state=state, finished_ms=1)
         return None
 
     def _call(self, handler: Any, *arguments: Any) -> Any:
-        """Call a handler; what it wrote is dropped if it raises."""
-        before = self.state.snapshot()
-        try:
-            return handler(self.state, *arguments)
-        except Exception:
-            self.state.restore(before)
-            raise
+        """Call a handler; its writes count only after `_keep`."""
+        self._scratch = OperationState(self.state.layer())
+        return handler(self._scratch, *arguments)
+
+    def _keep(self) -> None:
+        self._scratch.merge()
 
 
 class PlainState(OperationState):
@@ -259,14 +256,6 @@ class PlainState(OperationState):
     def snapshot(self) -> dict[str, bytes]:
         """Return every value, encoded."""
         return {key: value for key, value in self._writes.items() if value is not None}
-
-    def restore(self, values: dict[str, bytes]) -> None:
-        """Go back to a snapshot."""
-        self._writes, self._index = dict(values), None
-
-    def apply(self, writes: dict[str, bytes | None]) -> None:
-        """Write encoded values; None deletes a key."""
-        self._writes.update(writes)
 
     def read_only(self) -> State:
         """Return the state as a query sees it."""
@@ -351,16 +340,14 @@ class SqlServiceBench(ServiceBench):
 
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         with self._savepoint():
-            result = super()._run(transaction, name, request, state)
-            if not isinstance(result, Refused | NotYet):
-                self._transaction.keep()
-            return result
+            return super()._run(transaction, name, request, state)
 
     def _finish(self, transaction: str, name: str, state: str) -> Refused | None:
         with self._savepoint():
-            refused = super()._finish(transaction, name, state)
-            self._transaction.keep()
-            return refused
+            return super()._finish(transaction, name, state)
+
+    def _keep(self) -> None:
+        self._transaction.keep()
 
     def _call(self, handler: Any, *arguments: Any) -> Any:
         return self._transaction.call(handler, *arguments)
@@ -373,13 +360,9 @@ class SqlServiceBench(ServiceBench):
     @contextmanager
     def _savepoint(self) -> Iterator[None]:
         """Keep what the test has written, and undo what the block does not keep."""
-        rows = dict(self.rows)
         try:
             self._transaction.reread_constraints()
             self._transaction.keep()
             yield
-        except BaseException:
-            self.rows = rows
-            raise
         finally:
             self._transaction.undo()

@@ -88,16 +88,13 @@ class Accounts(Service):
         super().__init__()
 
     def prepare_withdraw(self, state: State, request: MoveRequest) -> Promised | Refused:
-        """Hold the amount."""
         refusal = _ACCOUNTS.hold(state, request.account, request.amount_minor)
         return refusal or Promised(amount_minor=request.amount_minor)
 
     def commit_withdraw(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
-        """Take the amount that is on hold out of the account."""
         _ACCOUNTS.capture(state, request.account, request.amount_minor)
 
     def rollback_withdraw(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
-        """Release the hold."""
         _ACCOUNTS.release(state, request.account, request.amount_minor)
 
     def prepare_deposit(self, state: State, request: MoveRequest) -> Promised | Refused:
@@ -112,7 +109,6 @@ class Accounts(Service):
         return Promised(amount_minor=request.amount_minor)
 
     def commit_deposit(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
-        """Put the money into the account."""
         key = f"account/{request.account}"
         account = state[key]
         account["announced_minor"] -= request.amount_minor
@@ -121,7 +117,6 @@ class Accounts(Service):
         state[key] = account
 
     def rollback_deposit(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
-        """Withdraw the announcement."""
         key = f"account/{request.account}"
         account = state[key]
         account["announced_minor"] -= request.amount_minor
@@ -137,11 +132,9 @@ class Accounts(Service):
         )
 
     def commit_open(self, state: State, request: OpenRequest, result: Opened) -> None:  # noqa: ARG002 - the lines are in the request
-        """Put the money into the accounts, which can be used from now on."""
         _ACCOUNTS.commit_deposit(state, request.lines)
 
     def rollback_open(self, state: State, request: OpenRequest, result: Opened) -> None:  # noqa: ARG002 - the lines are in the request
-        """Delete the accounts that only this request would have opened."""
         _ACCOUNTS.rollback_deposit(state, request.lines)
 
     def audit(

@@ -17,7 +17,7 @@ from raytx.orchestrator.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
 from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, with_extensions
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
+decode_value = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 # No value is encoded so: msgpack does not use this byte
 _UNREAD: Final = b"\xc1"
 # How msgpack begins bytes of up to 255, up to 65,535 and more bytes
@@ -65,6 +65,9 @@ class State(MutableMapping[str, Any]):
             raise ValueError(f"state.scan: limit must be a whole number, at least 0; got {limit!r}")
         most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
         return islice(self._scan(prefix, after, most), most)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
     def __bool__(self) -> bool:
         return any(True for _ in self)
@@ -115,9 +118,6 @@ def encode_value(key: str, value: Any) -> bytes:
         return _encode(with_extensions(value))
     except (TypeError, ValueError) as error:
         raise TypeError(f"state[{key!r}]: {error}") from None
-
-
-decode_value = _decode
 
 
 class Layer(Protocol):
@@ -223,7 +223,7 @@ def _overlaid_keys(
 
 
 def decoded(items: Items) -> Iterator[tuple[str, Any]]:
-    return ((key, _decode(value)) for key, value in items)
+    return ((key, decode_value(value)) for key, value in items)
 
 
 class QueryState(State):
@@ -244,13 +244,10 @@ class QueryState(State):
         value = self._stored.stored(key)
         if value is None:
             raise KeyError(key)
-        return _decode(value)
+        return decode_value(value)
 
     def __iter__(self) -> Iterator[str]:
         return self._stored.keys()
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
 
     def __setitem__(self, key: str, value: Any) -> None:
         _refuse_write(key)
@@ -291,7 +288,7 @@ class OperationState(State):
         value = self._read(key)
         if value is None:
             raise KeyError(key)
-        return _decode(value)
+        return decode_value(value)
 
     def get(self, key: str, default: Any = None) -> Any:
         # Like `_read`, without a call: handlers use this most
@@ -302,7 +299,7 @@ class OperationState(State):
             value = self._written.get(key, _UNREAD)
             if value is _UNREAD:
                 value = self._stored(key)
-        return default if value is None else _decode(value)
+        return default if value is None else decode_value(value)
 
     def __contains__(self, key: object) -> bool:
         return self._read(key) is not None
@@ -336,9 +333,6 @@ class OperationState(State):
 
     def __iter__(self) -> Iterator[str]:
         return _overlaid_keys(self._batch.keys(), self._own_writes("", None, ALL_ROWS))
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
 
     def clear(self) -> None:
         # The inherited method would skip all deleted keys again to find each next one

@@ -126,7 +126,6 @@ class CardPayment(Service):
         request: CardRequest,  # noqa: ARG002 - all that is held is captured
         result: Authorized,
     ) -> Refused | None:
-        """Capture the held amount."""
         if result.authorization == FREE:
             return None
         return await self.provider.capture(result.authorization)
@@ -159,7 +158,6 @@ class CardPayment(Service):
         state[f"payment/{request.order_id}"] = _payment(request, CAPTURED)
 
     def rollback_record(self, state: State, request: RecordRequest, result: Recorded) -> None:  # noqa: ARG002 - as above
-        """Forget the payment."""
         del state[f"payment/{request.order_id}"]
 
     def prepare_refund(
@@ -185,7 +183,6 @@ class CardPayment(Service):
     async def perform_pay_back(
         self, call: Call, request: PayBackRequest
     ) -> PaidBack | Refused | NotYet:
-        """Give the money back to the card."""
         if request.amount_minor:
             found = await self.provider.refund(
                 call.key, request.authorization, request.amount_minor, is_old=_is_old(call)

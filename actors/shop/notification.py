@@ -79,7 +79,6 @@ class Notification(Service):
         return Sent(channels=channels)
 
     def query_outbox(self, state: State, request: OrderLookup) -> Outbox:
-        """Return the messages that were written for an order."""
         messages = []
         for channel in (EMAIL, SMS):
             message = state.get(f"outbox/{request.order_id}/{channel}")
@@ -100,6 +99,5 @@ class Notification(Service):
 
 
 def confirmation(request: SendRequest) -> str:
-    """Write the text of a message."""
     amount = amount_text(request.amount_minor, request.currency)
     return f"Order {request.order_id} is confirmed: {amount}, tracking number {request.tracking}"

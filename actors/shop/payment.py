@@ -125,7 +125,6 @@ class Payment(Service):
     def prepare_authorize(
         self, state: State, request: AuthorizeRequest
     ) -> Authorized | Refused | NotYet:
-        """Hold the amount."""
         order_id, amount_minor, currency = request.order_id, request.amount_minor, request.currency
         refusal = _ACCOUNTS.hold(state, request.account, amount_minor, currency)
         if refusal is not None:
@@ -140,7 +139,6 @@ class Payment(Service):
         )
 
     def commit_authorize(self, state: State, request: AuthorizeRequest, result: Authorized) -> None:  # noqa: ARG002 - the amount is in the request
-        """Capture the amount that is on hold."""
         _ACCOUNTS.capture(state, request.account, request.amount_minor)
         # Written without reading it first: nothing can be claimed back from a payment that is not
         # captured yet.
@@ -152,7 +150,6 @@ class Payment(Service):
         request: AuthorizeRequest,
         result: Authorized,  # noqa: ARG002 - the amount is in the request
     ) -> None:
-        """Release the hold."""
         _ACCOUNTS.release(state, request.account, request.amount_minor)
         del state[f"payment/{request.order_id}"]
 
@@ -164,7 +161,6 @@ class Payment(Service):
         return Refunded(amount_minor=request.amount_minor, currency=request.currency)
 
     def commit_refund(self, state: State, request: RefundRequest, result: Refunded) -> None:  # noqa: ARG002 - the amount is in the request
-        """Put the money back into the account."""
         key = f"account/{request.account}"
         account = state[key]
         account["balance_minor"] += request.amount_minor
@@ -172,7 +168,6 @@ class Payment(Service):
         state[key] = account
 
     def rollback_refund(self, state: State, request: RefundRequest, result: Refunded) -> None:  # noqa: ARG002 - the amount is in the request
-        """Drop the claim, so that the payment can be refunded later."""
         drop_claim(state, request)
 
     def prepare_deposit(
@@ -192,15 +187,12 @@ class Payment(Service):
         )
 
     def commit_deposit(self, state: State, request: DepositRequest, result: Deposited) -> None:  # noqa: ARG002 - the lines are in the request
-        """Put the money into the accounts."""
         _ACCOUNTS.commit_deposit(state, request.lines)
 
     def rollback_deposit(self, state: State, request: DepositRequest, result: Deposited) -> None:  # noqa: ARG002 - the lines are in the request
-        """Delete the accounts that only this deposit would have opened."""
         _ACCOUNTS.rollback_deposit(state, request.lines)
 
     def query_balance(self, state: State, request: AccountLookup) -> Balance | Refused:
-        """Return the balance of an account, and how much of it is held."""
         account = state.get(f"account/{request.account}")
         if account is None or not account["opened"]:
             return Refused(

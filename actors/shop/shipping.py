@@ -69,7 +69,6 @@ class Shipping(Service):
         self.unserved = frozenset(country.strip().casefold() for country in unserved) | {""}
 
     def prepare_create(self, state: State, request: CreateRequest) -> Created | Refused | NotYet:
-        """Create the shipment."""
         country = request.address.country.strip()
         if country.casefold() in self.unserved:
             return Refused(
@@ -89,15 +88,12 @@ class Shipping(Service):
         return created
 
     def commit_create(self, state: State, request: CreateRequest, result: Created) -> None:
-        """Dispatch the shipment."""
         state[f"shipment/{request.order_id}"] = _shipment(request, result, DISPATCHED)
 
     def rollback_create(self, state: State, request: CreateRequest, result: Created) -> None:  # noqa: ARG002 - the order id is enough
-        """Cancel the shipment."""
         del state[f"shipment/{request.order_id}"]
 
     def query_shipment(self, state: State, request: OrderLookup) -> Shipment | Refused:
-        """Return the shipment of an order."""
         shipment = state.get(f"shipment/{request.order_id}")
         if shipment is None:
             return Refused(RefusalCode.UNKNOWN_ORDER, f"order {request.order_id} has no shipment")
