@@ -75,8 +75,8 @@ class Service:
     """
 
     name: str = ""
-    # How long a call to the outside may take, in ms: `ask_x` or an `async def` method. So long a
-    # request may also be under way to a provider after it was given up.
+    # The timeout of an external call (`ask_x` or an `async def` handler), in ms. It also bounds how
+    # long an abandoned request may still be in flight to a provider.
     call_ms_max: int = CALL_MS_MAX
     # See `Participant`
     has_own_tables = False
@@ -99,7 +99,7 @@ class Service:
         """The operations by name.
 
         Raises:
-            DefiniteError: E_SERVICE_DEFINITION where the subclass's `__init__` did not call this
+            DefiniteError: E_SERVICE_DEFINITION if the subclass's `__init__` did not call this
                 one.
         """
         try:
@@ -119,14 +119,14 @@ class Service:
         return f"{type(self).__name__}({', '.join(self.bound)})"
 
     def check_settings(self) -> None:
-        """Raise where the service lacks a setting, such as an environment variable.
+        """Check that the service has the settings it needs, such as environment variables.
 
         It is called when a deployment starts, before anything is created, and in the service's
         process. Commands that only read the data work without the setting. A subclass may override
         this.
 
         Raises:
-            DefiniteError: E_CONFIG, saying what to set.
+            DefiniteError: E_CONFIG if a setting is missing, saying what to set.
         """
 
     def audit(

@@ -19,7 +19,7 @@ TIMEOUT_MS_MAX: Final = 3_600_000
 class SqlService(Service):
     """Base class of a service on the app's own tables, in the database of the deployment.
 
-    It has the methods of a `Service`, with a psycopg connection in the place of the state. A
+    It has the methods of a `Service`, with a psycopg connection instead of the state. A
     handler runs in a savepoint of the transaction that writes its ledger row, so that its writes
     take effect exactly once. They are undone if it raises, or returns `Refused` or `NotYet`. It may
     be called again then, and after a lost connection. It must not commit or roll back.
@@ -27,8 +27,8 @@ class SqlService(Service):
     Queries and the audit get a connection that only reads.
 
     Attributes:
-        lock_timeout_ms: how long a statement waits for a lock; then its step is retried later.
-        statement_timeout_ms: how long a statement may take; likewise.
+        lock_timeout_ms: how long a statement may wait for a lock before its step is retried.
+        statement_timeout_ms: how long a statement may run before its step is retried.
         batch_max: how many steps share a transaction, and hold their locks until its end.
 
     Raises:

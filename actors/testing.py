@@ -40,7 +40,7 @@ class ServiceBench:
     not within a running one.
 
     Each operation of a transaction is prepared or performed once: the bench has none of the
-    ledger's rules for repeated and late messages. To prepare an operation again, or to commit or
+    ledger's rules for retried and late messages. To prepare an operation again, or to commit or
     roll back one that is not prepared, is a mistake in the test and raises `KeyError`.
 
     For a `SerializableService`, `prepare` runs `transact_x`, takes its locks and buffers its
@@ -71,15 +71,15 @@ class ServiceBench:
 
         Args:
             transaction: any name for the transaction.
-            operation: name of the operation, without `prepare_` or `transact_`.
-            request: its request, as a model or plain data.
+            operation: the name of the operation, without `prepare_` or `transact_`.
+            request: the request, as a model or plain data.
 
         Returns:
             The result, or the `Refused` or `NotYet` that the handler returned.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field of the request that is wrong;
-                E_SERVICE_DEFINITION where the result cannot be stored; E_TOO_LARGE where a step
+                E_SERVICE_DEFINITION if the result cannot be stored; E_TOO_LARGE if a step
                 of a serializable service uses too many keys or bytes.
         """
         return self._run(transaction, operation, request, "PREPARED")
@@ -108,11 +108,11 @@ class ServiceBench:
         return result
 
     def query(self, name: str, request: Any) -> Any:
-        """Ask a query, which sees what is committed, and the holds of prepared operations.
+        """Run a query, which sees the committed state and the holds of prepared operations.
 
         Args:
-            name: of the query, without `query_`.
-            request: its request, as a model or plain data.
+            name: the name of the query, without `query_`.
+            request: the request, as a model or plain data.
 
         Returns:
             The answer, or the `Refused` that the query returned.
@@ -291,14 +291,14 @@ class SqlServiceBench(ServiceBench):
 
     Args:
         service: the service to test.
-        url: of a database, `postgresql://...`; raytx creates nothing in it.
+        url: the URL of a database, `postgresql://...`. raytx creates nothing in it.
 
     Attributes:
         db: the handlers' connection; tests may create, write and read tables with it.
 
     Raises:
-        DefiniteError: E_CONFIG, E_DATA_DIR, an argument is wrong.
-        IndefiniteError: E_UNREACHABLE.
+        DefiniteError: E_CONFIG or E_DATA_DIR if an argument is invalid.
+        IndefiniteError: E_UNREACHABLE if the server does not answer.
     """
 
     def __init__(self, service: SqlService, url: str) -> None:

@@ -106,12 +106,12 @@ class ServiceProcess(Process):
         return Store(tables_of(service, spec))
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
-        """Find out what the last process was running when it ended; None if none has crashed."""
+        """Find out what the last process was running when it exited; None if none crashed."""
         marks = place_at(spec.data_dir).path / "marks" / spec.name
         return Quarantine.open(spec.name, store, spec.run, marks)
 
     def make_call_thread(self, service: str) -> CallThread:
-        """Make the thread that runs the service's calls to the outside."""
+        """Make the thread that runs the service's external calls."""
         return CallThread(f"calls-{service}")
 
 
@@ -119,8 +119,8 @@ class ServiceActor(Actor):
     """Runs one service; an asynchronous Ray actor, constructed within its event loop.
 
     A restarted actor opens the same database and continues. A reply is sent after the commit that
-    makes it true. A commit that fails ends the process, since its outcome is unknown. If the
-    database is refused, the actor does not try again: it stays up and reports why.
+    makes it true. If a commit fails, its outcome is unknown, so the process exits. If the
+    database is refused, the actor does not retry: it stays up and reports why.
     """
 
     _process: ServiceProcess
@@ -247,10 +247,10 @@ class ServiceActor(Actor):
 
     def _metrics(self) -> dict[str, Any]:
         store = self._store if self._state == "serving" else None
-        return self._meter.figures(store, self._in_doubt, len(self._pending), self._locking)
+        return self._meter.snapshot(store, self._in_doubt, len(self._pending), self._locking)
 
     def _oldest_waits(self) -> list[dict[str, Any]]:
-        """While a batch changes the lock table, they are those of the last repeat of the wounds."""
+        """While a batch changes the lock table, return the list from the last round of wounds."""
         if self._locking is None or not self._locking.locks.waiting:
             return []
         return self._waits if self._running else self._locking.waits(WAITS_SHOWN_MAX)
@@ -337,7 +337,7 @@ class ServiceActor(Actor):
             await self._call_thread.run(quarantine.watch_tasks)
 
     def _simulate_kill(self) -> None:
-        """End the process for a simulated fault, which is not that of the running handler."""
+        """Exit for a simulated fault, without blaming the running handler."""
         if self._runner.quarantine is not None:
             self._runner.quarantine.clear_marks()
         os._exit(1)
@@ -389,7 +389,7 @@ class ServiceActor(Actor):
         self._active.set()
         self._meter.began_s = self._monotonic_s()
         retention = self._retention
-        # A turn that may wait for a server must not hold up the event loop
+        # A batch that may wait for a server must not hold up the event loop
         short = len(works) <= SHORT_MAX and not self._store.tables.is_remote
         running = partial(self._run, works, retention, self._stamps.undo, self._stamps.highest)
         self._writer.run(running, self._finish_batch, short=short)
@@ -424,7 +424,7 @@ class ServiceActor(Actor):
             self._spawn(self._send_wounds())
 
     async def _send_wounds(self) -> None:
-        """Send them one call at a time; while a shard is silent, the repeats reach the others."""
+        """Send one call at a time; if a shard hangs, `_wound_again` still reaches the others."""
         while self._wounds:
             wounds, self._wounds = self._wounds, []
             await self._ask_holders(wounds)
@@ -488,7 +488,7 @@ class ServiceActor(Actor):
             )
 
     def _answered(self, outcomes: list[Outcome]) -> set[Key]:
-        """The steps whose answers from outside are in this batch, or wait for the next one."""
+        """The steps whose external calls have returned, in this batch or for the next one."""
         return {
             (work.command.transaction, work.command.step)
             for work in (*self._pending, *(outcome.work for outcome in outcomes))
@@ -496,10 +496,7 @@ class ServiceActor(Actor):
         }
 
     def _ask(self, work: Work, now_ms: int) -> None:
-        """Make a call to the outside.
-
-        Something may be held outside from now on, so the step is tracked like a prepared one.
-        """
+        """Start an external call; it may create a hold, so the step is tracked as if prepared."""
         self._async_calls.start(work)
         if work.command.kind is Kind.PREPARE:
             self._in_doubt.refresh((work.command.transaction, work.command.step), now_ms)
@@ -546,7 +543,7 @@ class ServiceActor(Actor):
         await self._writer.result(self._store.tables.confirm)
 
     async def _attend_waiting(self) -> None:
-        """Look regularly after messages that wait for replies, and steps that wait for decisions.
+        """Periodically check messages that wait for replies, and steps that wait for decisions.
 
         Senders that have waited for a while learn that their messages are not lost.
         """
@@ -577,7 +574,7 @@ class ServiceActor(Actor):
     async def _inquire_all(self, due: list[Key]) -> None:
         """Ask for the decisions of steps that have been prepared for too long."""
         while due:
-            # These wait for a call to the outside, not for a decision
+            # These wait for an external call, not for a decision
             under_way = [key for key in due if key in self._async_calls]
             for key in under_way:
                 self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
@@ -687,10 +684,7 @@ class ServiceActor(Actor):
         return (job, self._runner.handled)
 
     def _failed(self, error: BaseException) -> None:
-        """Report a refused database, which an operator has to fix; otherwise end the process.
-
-        Ray restarts a process that has ended.
-        """
+        """Report a refused database, which an operator must fix; otherwise exit for a restart."""
         if isinstance(error, DefiniteError):
             self._writer.call_on_loop(partial(self._refuse, error))
         else:

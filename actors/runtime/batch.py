@@ -299,7 +299,7 @@ class BatchRunner:
             return self._failed(work, error)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
-        """False for a tombstone, and for what an operator has done by hand outside."""
+        """False for a tombstone, and for an external call that an operator has resolved."""
         if command.resolved and row is not None:
             return row.state is RowState.PREPARED and not self._operation_of(row).is_async
         return action is not Action.TOMBSTONE
@@ -310,7 +310,7 @@ class BatchRunner:
             operation, request = self._read(command, accepted=row is not None)
         except RefusedRequest as error:
             code, message = error.args
-            # An ASKED row: something may be held outside, and after a refusal nobody would undo it
+            # An ASKED row: the provider may have a hold, which nobody would undo after a refusal
             if row is not None:
                 raise _NoOperationError(message) from None
             return batch.vote(command, ledger.refused(command, code, message, batch.now_ms))
@@ -329,7 +329,7 @@ class BatchRunner:
         try:
             encoded, decoded = encode_result(operation, result)
         except RefusedRequest:
-            # The result cannot be stored, so what was done outside is undone at once
+            # The result cannot be stored, so the external effect is undone at once
             if operation.calls_outside:
                 operation.finish(replace(command, kind=Kind.ROLLBACK), state, request, result)
                 state.merge()
@@ -351,7 +351,7 @@ class BatchRunner:
     def _call_first(
         self, work: Work, operation: Operation, row: Row | None, batch: Batch
     ) -> Reply | None:
-        """Store that a prepare calls outside, or refuse it while the provider does not answer."""
+        """Record a prepare before its external call, or refuse it if the provider is down."""
         command = work.command
         if row is None and operation.calls_outside:
             if operation.is_async and self._provider and not self._provider.may_begin():
@@ -408,7 +408,7 @@ class BatchRunner:
         return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
 
     def _rollback_asked(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
-        """Roll back a prepare for which `ask_x` may have done something outside.
+        """Roll back a prepare for which `ask_x` may have had an external effect.
 
         `ask_x` is called again to know what was done; prepare and rollback follow, which undo it.
         What an operator has resolved was undone by hand, and nothing is held here yet.
@@ -456,7 +456,7 @@ class BatchRunner:
         return operation
 
     def _calling_operation_of(self, row: Row) -> Operation:
-        """The operation of a row ASKED; it must call outside to undo what was done there."""
+        """The operation of an ASKED row, which needs an external call to undo its effect."""
         operation = self._operation_of(row)
         if not operation.calls_outside:
             raise _NoOperationError(
@@ -628,7 +628,7 @@ _RUNS_DISK_FULL: Final[Runs] = {
 def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
     """A refusal aborts an undecided transaction, and parks the step of a decided one.
 
-    It changes no row: an ASKED one stays, so that the rollback undoes what was done outside.
+    It changes no row: an ASKED one stays, so that the rollback undoes the external effect.
     """
 
     def guarded(runner: BatchRunner, work: Work, row: Row | None, batch: Batch) -> Reply | None:
@@ -658,8 +658,8 @@ def _with_call(outcome: Outcome, waiting: Mapping[Key, Work]) -> Outcome:
 def _vote_outside(work: Work, operation: Operation, batch: Batch) -> Reply:
     """Vote with what an `async def prepare_x` has returned.
 
-    A no leaves the row ASKED if something may have been done outside, so that the rollback undoes
-    it: by an earlier call, or by this one where its result cannot be stored.
+    A no leaves the row ASKED if there may be an external effect, so that the rollback undoes it.
+    The effect is that of an earlier call, or of this one if its result cannot be stored.
     """
     command, result = work.command, work.answer
     if isinstance(result, NotYet):

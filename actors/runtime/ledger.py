@@ -141,7 +141,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_open(self) -> bool:
-        """Whether something may be held for the step, here or outside."""
+        """Whether something may be held for the step, here or at a provider."""
         return self.state is _PREPARED or self.state is _ASKED
 
 
@@ -235,7 +235,7 @@ def fenced(command: Command) -> Reply:
 def asked(command: Command, now_ms: int) -> Row:
     """Make the row that is durable before `ask_x` is called for a prepare.
 
-    So a rollback knows that something may have to be undone outside.
+    It tells a rollback that there may be an external effect to undo.
     """
     return _first(command, _ASKED, b"", now_ms)
 
@@ -256,7 +256,7 @@ def performed(command: Command, result: bytes, now_ms: int) -> Row:
 
 
 def refused(command: Command, code: str, message: str, now_ms: int) -> Row:
-    """Make the row of a refused step, from which a repeated prepare gets the same answer."""
+    """Make the row of a refused step, from which a retried prepare gets the same answer."""
     return _first(command, RowState.REFUSED, b"", now_ms, (code, message))
 
 

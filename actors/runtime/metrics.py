@@ -33,7 +33,7 @@ class ServiceMeter:
         self.messages.observe(messages)
         self.took_ms.observe((now_s - self.began_s) * 1_000)
 
-    def figures(
+    def snapshot(
         self,
         store: Store | None,
         in_doubt: InDoubtTracker,
@@ -41,30 +41,30 @@ class ServiceMeter:
         locking: SerializableRunner | None = None,
     ) -> dict[str, Any]:
         """All metrics of a service; without a store, only that it does not serve."""
-        figures, service = MetricsSnapshot(self.since_ms), self._service
-        figures.value("serving", int(store is not None))
-        figures.refused(self._refused)
+        metrics, service = MetricsSnapshot(self.since_ms), self._service
+        metrics.value("serving", int(store is not None))
+        metrics.refused(self._refused)
         if store is None:
-            return figures.plain()
-        figures.value("restarts", store.tables.restarts)
-        figures.value("epoch", store.tables.epoch)
-        figures.value("pending", pending, service=service)
-        figures.value("held", len(in_doubt), service=service)
-        figures.value("in_doubt", in_doubt.in_doubt, service=service)
-        figures.value("inquiries", self.inquiries, service=service)
-        figures.histogram("batch_messages", self.messages, service=service)
-        figures.histogram("batch_ms", self.took_ms, service=service)
-        figures.histogram("commit_ms", store.tables.commit_ms)
-        figures.value("database_bytes", store.tables.size_bytes)
+            return metrics.plain()
+        metrics.value("restarts", store.tables.restarts)
+        metrics.value("epoch", store.tables.epoch)
+        metrics.value("pending", pending, service=service)
+        metrics.value("held", len(in_doubt), service=service)
+        metrics.value("in_doubt", in_doubt.in_doubt, service=service)
+        metrics.value("inquiries", self.inquiries, service=service)
+        metrics.histogram("batch_messages", self.messages, service=service)
+        metrics.histogram("batch_ms", self.took_ms, service=service)
+        metrics.histogram("commit_ms", store.tables.commit_ms)
+        metrics.value("database_bytes", store.tables.size_bytes)
         if locking is not None:
-            figures.value("lock_holders", locking.locks.holding, service=service)
-            figures.value("lock_waiters", locking.locks.waiting, service=service)
-            figures.value("locked_keys", locking.locks.locked_keys, service=service)
-            figures.value("wounds", self.wounds, service=service)
-            figures.histogram("lock_wait_ms", locking.wait_ms, service=service)
+            metrics.value("lock_holders", locking.locks.holding, service=service)
+            metrics.value("lock_waiters", locking.locks.waiting, service=service)
+            metrics.value("locked_keys", locking.locks.locked_keys, service=service)
+            metrics.value("wounds", self.wounds, service=service)
+            metrics.histogram("lock_wait_ms", locking.wait_ms, service=service)
         for kind, counts in zip(_KINDS, self.answers, strict=True):
             for status, count in zip(_STATUSES, counts, strict=True):
                 if count:
                     labels = {"message": kind.name.lower(), "status": status.name.lower()}
-                    figures.value("answers", count, service=service, **labels)
-        return figures.plain()
+                    metrics.value("answers", count, service=service, **labels)
+        return metrics.plain()

@@ -192,7 +192,7 @@ class Operation:
 
     @property
     def calls_outside(self) -> bool:
-        """Whether `call_external` may do something outside that a rollback has to undo."""
+        """Whether `call_external` may have an effect that a rollback has to undo."""
         return self.prepares and (self.is_async or self.ask is not None)
 
     async def call_external(
@@ -395,7 +395,7 @@ def _check_finisher(
     cls: type, method: str, request: type[BaseModel], result: type[BaseModel], *, is_async: bool
 ) -> None:
     arguments, _ = _annotations(cls, method)
-    # Without a result, what the prepare has done outside is unknown
+    # Without a result, the prepare's external effect is unknown
     unknown = is_async and method.startswith("rollback_")
     expected: Any = Optional[result] if unknown else result  # noqa: UP045 - `|` makes another type
     if arguments[1] is not request or arguments[2] != expected:

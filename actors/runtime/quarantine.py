@@ -40,7 +40,7 @@ from raytx.orchestrator.user_code import is_app_error
 _SLOT_BYTES: Final = 256
 
 CRASHES_MAX: Final = 3
-# The message for which a task calls outside; the tasks that it starts inherit it
+# The message for which a task makes an external call; the tasks that it starts inherit it
 CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
 
 _META: Final = "suspects"
@@ -92,7 +92,7 @@ class CrashMarks:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(0o600)
         with path.open("r+b", buffering=0) as file:
-            # Written out: on a full disk, a store into a hole would end the process with SIGBUS
+            # Written out: on a full disk, a store into a hole would kill the process with SIGBUS
             file.write(header + bytes(len(Lane) * _SLOT_BYTES))
             self._memory = mmap.mmap(file.fileno(), 0)
 
@@ -230,7 +230,7 @@ class Quarantine:
         try:
             result = code(*arguments)
         except BaseException as error:
-            # Any other error ends the process, and so counts as a crash
+            # After any other error the process exits, which counts as a crash
             if is_app_error(error) or (
                 lane is Lane.CALLS and isinstance(error, asyncio.CancelledError)
             ):

@@ -51,9 +51,9 @@ class State(MutableMapping[str, Any]):
         were made before this call, and none that are made while it runs.
 
         Args:
-            prefix: of the keys; by default all keys.
-            after: only keys above this one. Pass the last key of a page to get the next page.
-            limit: at most so many items; by default all.
+            prefix: the text that the keys start with; by default, all keys are returned.
+            after: return only keys above this one. Pass a page's last key to get the next page.
+            limit: the maximum number of items; by default, there is no limit.
 
         Raises:
             TypeError, ValueError: an argument is invalid; the message names it.
