@@ -257,6 +257,10 @@ class PlainState(OperationState):
         """Return every value, encoded."""
         return {key: value for key, value in self._writes.items() if value is not None}
 
+    def restore(self, values: dict[str, bytes]) -> None:
+        """Go back to a snapshot."""
+        self._writes, self._index = dict(values), None
+
     def read_only(self) -> State:
         """Return the state as a query sees it."""
         layer = self.layer()
