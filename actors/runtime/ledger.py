@@ -42,21 +42,18 @@ class Action(Enum):
     # Each member exists once, so its address will do. Enum hashes the name, which is slow.
     __hash__ = object.__hash__
 
-    RUN_PREPARE = (
-        "hold: PREPARED and yes, or REFUSED and no, or NotYet (no row); "
-        "ASKED first if it calls outside"
-    )
-    ASK_AGAIN = "call outside again, then hold as above"
-    UNDO_ASKED = "call outside again, prepare and compensate: ROLLED_BACK, or REFUSED; ack"
-    RUN_COMMIT = "commit: COMMITTED, ack"
-    RUN_ROLLBACK = "compensate: ROLLED_BACK, ack"
-    RUN_PERFORM = "effect: DONE, ack"
-    TOMBSTONE = "record ROLLED_BACK, ack"
-    STORED_VOTE = "the stored vote"
-    OTHER_REQUEST = "no, E_FINGERPRINT"
-    ACK = "ack"
-    LATE_PREPARE = "no, E_LATE_PREPARE"
-    EXPIRED = "no, E_EXPIRED; never run"
+    RUN_PREPARE = "run prepare: PREPARED or REFUSED"
+    ASK_AGAIN = "repeat the external call, then run prepare"
+    UNDO_ASKED = "repeat the external call, run prepare and rollback: ROLLED_BACK or REFUSED"
+    RUN_COMMIT = "run commit: COMMITTED"
+    RUN_ROLLBACK = "run rollback: ROLLED_BACK"
+    RUN_PERFORM = "run perform: DONE"
+    TOMBSTONE = "tombstone: ROLLED_BACK"
+    STORED_VOTE = "repeat the vote"
+    OTHER_REQUEST = "refuse: E_FINGERPRINT"
+    ACK = "acknowledge"
+    LATE_PREPARE = "refuse: E_LATE_PREPARE"
+    EXPIRED = "refuse: E_EXPIRED"
     VIOLATION = "violation"
 
 
