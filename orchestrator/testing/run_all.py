@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
-from itertools import chain, islice
+from itertools import islice, product, starmap
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -46,8 +47,9 @@ from raytx.orchestrator.user_code import (
     tracebacks_collected,
 )
 
-CHUNK = 1_000
-POSTGRES_CHUNK = 50
+T = TypeVar("T")
+# Schedules that a process runs at a time: few, so that progress shows and all workers are busy
+CHUNK = 50
 # Gets a saga's name and a line that says how far its test is
 Progress = Callable[[str, str], None]
 
@@ -72,29 +74,15 @@ GUARANTEES = {
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The options of one `raytx test` run.
-
-    Attributes:
-        target: MODULE:SAGA, or MODULE:APP for every saga of the app that has an example.
-        app: MODULE:APP; "" = the app in the saga's module that has the saga.
-        seeds: number of random schedules for each saga.
-        first_seed: seed of the first one.
-        minutes: how long to run random schedules of all sagas together; 0 = as many as `seeds`.
-        pairs: at most so many pairs of crashes for each outcome; None = all of them.
-        parts: which of "contract", "sweep" and "simulator" to run.
-        workers: processes that run schedules.
-        on_disk: whether schedules use the real databases on simulated disks: slower, but with more
-            kinds of disk faults.
-        postgres: a database in which sweep and schedules run, in scratch schemas.
-        ignore_keys, ignore_attributes: see `check_app`.
-        schema: an SQL file that creates the tables of the app's `SqlService`s.
-    """
+    """The options of `raytx test`, which its `--help` explains."""
 
     target: str
     app: str = ""
     seeds: int = 2_000
     first_seed: int = 0
+    # For all sagas together; 0 = until each has had its `seeds`
     minutes: float = 0.0
+    # None = all
     pairs: int | None = 200
     parts: tuple[str, ...] = ("contract", "sweep", "simulator")
     workers: int = 1
@@ -104,31 +92,18 @@ class Plan:
     ignore_attributes: Sequence[str] = ()
     schema: Path | None = None
 
-    @property
-    def chunk(self) -> int:
-        """How many schedules a process runs at a time."""
-        return POSTGRES_CHUNK if self.postgres else CHUNK
-
 
 @dataclass(slots=True)
 class Results:
-    """The results of a plan.
-
-    Attributes:
-        contracts: reports of the services that the sagas use, and of the flows.
-        sweeps: crash sweeps, by saga.
-        explored: random schedules, by saga.
-        shrunk: the first violation of the simulator, reduced to as few faults as possible, and its
-            saga.
-        elapsed_s: seconds, by part.
-        tracebacks: of what the app's code has raised, whether a check failed for it or not.
-    """
+    """The results of a plan; sweeps and schedules are listed by saga, times by part."""
 
     contracts: list[ContractReport] = field(default_factory=list)
     sweeps: dict[str, SweepReport] = field(default_factory=dict)
     explored: dict[str, Explored] = field(default_factory=dict)
+    # The saga and the schedule of the first violation, reduced to as few faults as possible
     shrunk: tuple[str, Run] | None = None
     elapsed_s: dict[str, float] = field(default_factory=dict)
+    # Of the exceptions in the app's code, whether or not they made a check fail
     tracebacks: Tracebacks = field(default_factory=dict)
 
     @property
@@ -138,6 +113,12 @@ class Results:
             and self.shrunk is None
             and all(report.violation is None for report in self.sweeps.values())
         )
+
+    @contextmanager
+    def timed(self, part: str) -> Iterator[None]:
+        began_s = time.monotonic()
+        yield
+        self.elapsed_s[part] = time.monotonic() - began_s
 
 
 def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
@@ -183,8 +164,7 @@ def run_all(plan: Plan, progress: Progress = lambda _saga, _line: None) -> Resul
         return _run_all(plan, progress, Results(tracebacks=tracebacks))
 
 
-def tell_raised(tracebacks: Tracebacks) -> list[str]:
-    """Give each traceback a heading, after an empty line."""
+def _with_headings(tracebacks: Tracebacks) -> list[str]:
     return [f"\nthe app's code raised:\n{text}" for text in tracebacks.values()]
 
 
@@ -201,7 +181,7 @@ def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
                 code, text = ErrorCode.SERVICE_ERROR, f"{plan.target}: {describe_failure(error)}"
             else:
                 raise
-            raise DefiniteError(code, "\n".join([text, *tell_raised(tracebacks)])) from error
+            raise DefiniteError(code, "\n".join([text, *_with_headings(tracebacks)])) from error
 
 
 def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
@@ -212,35 +192,21 @@ def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
             # Without sample bodies, every wait would merely time out
             bodies_of(event)
     if "contract" in plan.parts:
-        began_s = time.monotonic()
-        results.contracts = _check_contracts(plan, app, names)
-        results.elapsed_s["contract"] = time.monotonic() - began_s
-    # The sweep would repeat a handler that raises until every deadline, which takes minutes
+        with results.timed("contract"):
+            results.contracts = _check_contracts(plan, app, names)
+    # The sweep would retry a handler that raises until every deadline, which takes minutes
     raises = bool(results.tracebacks) and not results.ok
     has_wrong_flow = any(report.is_flow and not report.ok for report in results.contracts)
     if "sweep" in plan.parts and not raises and not has_wrong_flow:
-        began_s = time.monotonic()
-        for name in names:
-            with _simulator(replace(plan, on_disk=False), path, name) as one:
-                results.sweeps[name] = sweep(
-                    one.workload,
-                    one.books,
-                    pairs_max=plan.pairs,
-                    progress=partial(_report_sweep, progress, name),
-                )
-        results.elapsed_s["sweep"] = time.monotonic() - began_s
+        with results.timed("sweep"):
+            for name in names:
+                report = partial(_report_sweep, progress, name)
+                with _simulator(replace(plan, on_disk=False), path, name) as one:
+                    swept = sweep(one.workload, one.books, pairs_max=plan.pairs, progress=report)
+                results.sweeps[name] = swept
     if "simulator" in plan.parts and results.ok:
-        began_s = time.monotonic()
-        until_s = began_s + plan.minutes * 60 if plan.minutes else None
-        for name, found, tracebacks in _explore_in_chunks(plan, path, names, until_s):
-            results.tracebacks.update(tracebacks)
-            results.explored.setdefault(name, Explored()).add(found)
-            progress(name, progress_line(name, results.explored[name]))
-            if found.violation is not None:
-                with _simulator(plan, path, name) as simulator:
-                    results.shrunk = (name, simulator.shrink(found.violation))
-                break
-        results.elapsed_s["simulator"] = time.monotonic() - began_s
+        with results.timed("simulator"):
+            _run_schedules(plan, path, names, progress, results)
     return results
 
 
@@ -280,58 +246,60 @@ def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractRep
         return check(database=database)
 
 
-def _explore_in_chunks(
-    plan: Plan, path: str, names: list[str], until_s: float | None
-) -> Iterator[tuple[str, Explored, Tracebacks]]:
-    """Run chunks of schedules, alternating between the sagas, until seeds or time run out."""
-    if plan.workers == 1 and until_s is not None:
-        yield from _explore_for_a_time(plan, path, names, until_s)
+def _run_schedules(
+    plan: Plan, path: str, sagas: list[str], progress: Progress, results: Results
+) -> None:
+    chunks = _chunks(plan, sagas, results.explored)
+    for saga, found, tracebacks in _map(partial(_explore_seeds, plan, path), chunks, plan.workers):
+        results.tracebacks.update(tracebacks)
+        explored = results.explored.setdefault(saga, Explored())
+        explored.add(found)
+        rate = f"{_rate(explored):,.0f} per CPU second"
+        progress(
+            saga, f"{saga}: {explored.schedules:,} schedules, {rate}, {explored.faults:,} faults"
+        )
+        if found.violation is not None:
+            with _simulator(plan, path, saga) as simulator:
+                results.shrunk = (saga, simulator.shrink(found.violation))
+            return
+
+
+def _chunks(
+    plan: Plan, sagas: list[str], explored: Mapping[str, Explored]
+) -> Iterator[tuple[str, range]]:
+    """Alternate between the sagas until the seeds or the time run out."""
+    if not plan.minutes:
+        seeds = range(plan.first_seed, plan.first_seed + plan.seeds)
+        for start, saga in product(range(0, plan.seeds, CHUNK), sagas):
+            yield saga, seeds[start : start + CHUNK]
         return
-    starts = range(
-        plan.first_seed, plan.first_seed + (plan.seeds if until_s is None else 1 << 60), plan.chunk
-    )
-    last = None if until_s is not None else plan.first_seed + plan.seeds
-    jobs = (
-        (path, name, start, plan.chunk if last is None else min(plan.chunk, last - start), plan)
-        for start in starts
-        for name in names
-    )
-    if plan.workers == 1:
-        for job in jobs:
-            yield job[1], *explore_seeds(*job)
+    until_s = time.monotonic() + plan.minutes * 60
+    starts = dict.fromkeys(sagas, plan.first_seed)
+    while sagas and time.monotonic() < until_s:
+        # Each saga gets the same CPU time, but none waits for the first results of another
+        spent_s = {saga: explored[saga].cpu_s if saga in explored else 0.0 for saga in sagas}
+        saga = min(sagas, key=lambda one: (spent_s[one], starts[one]))
+        yield saga, range(starts[saga], starts[saga] + CHUNK)
+        starts[saga] += CHUNK
+
+
+def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: int) -> Iterator[T]:
+    """Like `starmap`, in worker processes; `Executor.map` would take all the jobs at once."""
+    if workers == 1:
+        yield from starmap(function, jobs)
         return
-    with ProcessPoolExecutor(plan.workers, mp_context=get_context("spawn")) as pool:
-        waiting = [
-            (job[1], pool.submit(explore_seeds, *job)) for job in islice(jobs, 2 * plan.workers)
-        ]
+    with ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool:
+        waiting = deque(pool.submit(function, *job) for job in islice(jobs, 2 * workers))
         while waiting:
-            name, future = waiting.pop(0)
-            yield name, *future.result()
-            more = next(jobs, None) if until_s is None or time.monotonic() < until_s else None
-            if more is not None:
-                waiting.append((more[1], pool.submit(explore_seeds, *more)))
+            yield waiting.popleft().result()
+            waiting.extend(pool.submit(function, *job) for job in islice(jobs, 1))
 
 
-def _explore_for_a_time(
-    plan: Plan, path: str, names: Sequence[str], until_s: float
-) -> Iterator[tuple[str, Explored, Tracebacks]]:
-    """Run chunks until the end time; each saga gets the same processor time."""
-    spent_s = dict.fromkeys(names, 0.0)
-    next_seed = dict.fromkeys(names, plan.first_seed)
-    while time.monotonic() < until_s:
-        name = min(names, key=lambda each: spent_s[each])
-        found, tracebacks = explore_seeds(path, name, next_seed[name], plan.chunk, plan)
-        spent_s[name] += found.cpu_s
-        next_seed[name] += plan.chunk
-        yield name, found, tracebacks
-
-
-def explore_seeds(
-    path: str, saga: str, start: int, count: int, plan: Plan
-) -> tuple[Explored, Tracebacks]:
-    """Run `count` consecutive schedules of one saga, possibly in another process."""
+def _explore_seeds(
+    plan: Plan, path: str, saga: str, seeds: range
+) -> tuple[str, Explored, Tracebacks]:
     with _app_errors_reported(plan) as tracebacks, _simulator(plan, path, saga) as simulator:
-        return explore(simulator, range(start, start + count)), tracebacks
+        return saga, explore(simulator, seeds), tracebacks
 
 
 @contextmanager
@@ -358,7 +326,7 @@ def _opened(workload: Workload, **engine: Any) -> Simulator:
 
 def _app_with(module: Any, saga: Saga) -> str:
     for name, value in vars(module).items():
-        if isinstance(value, App) and saga in list(chain(value.sagas)):
+        if isinstance(value, App) and saga in value.sagas:
             return f"{module.__name__}:{name}"
     raise DefiniteError(
         ErrorCode.CONFIG,
@@ -372,30 +340,22 @@ def render(plan: Plan, done: Results) -> RenderableType:
     table = Table(
         "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
     )
+
+    def row(*cells: object) -> None:
+        table.add_row(*map(str, cells))
+
     for report in done.contracts:
-        table.add_row(
-            "contract",
-            report.service,
-            f"{sum(report.checks.values()):,} checks",
-            _checked(report),
-            str(len(report.findings)),
-        )
+        checks = f"{sum(report.checks.values()):,} checks"
+        row("contract", report.service, checks, _checked(report), len(report.findings))
     for name, swept in done.sweeps.items():
         for kind, count in swept.trials.items():
-            table.add_row(
-                "sweep", name, f"{count:,} runs", kind, "0" if swept.violation is None else ""
-            )
-        table.add_row("sweep", name, "", _outcomes(swept), str(int(swept.violation is not None)))
+            row("sweep", name, f"{count:,} runs", kind, "" if swept.violation else 0)
+        row("sweep", name, "", _outcomes(swept), 1 if swept.violation else 0)
     for name, explored in done.explored.items():
-        table.add_row(
-            "simulator",
-            name,
-            f"{explored.schedules:,} schedules",
-            _explored(explored),
-            str(int(explored.violation is not None)),
-        )
+        schedules = f"{explored.schedules:,} schedules"
+        row("simulator", name, schedules, _explored(explored), 1 if explored.violation else 0)
     notes = [f"note: {r.service}: {note}" for r in done.contracts if r.ok for note in r.notes]
-    lines = [*notes, *_violations(plan, done), *tell_raised(done.tracebacks)]
+    lines = [*notes, *_violations(plan, done), *_with_headings(done.tracebacks)]
     return Group(table, *map(Text, lines))
 
 
@@ -436,13 +396,6 @@ def to_json(plan: Plan, done: Results) -> dict[str, Any]:
         "violations": _violations(plan, done),
         "tracebacks": list(done.tracebacks.values()),
     }
-
-
-def progress_line(saga: str, explored: Explored) -> str:
-    return (
-        f"{saga}: {explored.schedules:,} schedules, {_rate(explored):,.0f} per CPU second, "
-        f"{explored.faults:,} faults"
-    )
 
 
 def _rate(explored: Explored) -> float:

@@ -38,20 +38,17 @@ from raytx.orchestrator.testing.contract.flows import FlowCheck
 from raytx.orchestrator.testing.contract.harness import (
     ContractHarness,
     Sample,
-    SideEffectCheck,
+    Setup,
     transaction_id,
 )
-from raytx.orchestrator.testing.contract.report import ContractReport, Rule, Verdicts, differences
+from raytx.orchestrator.testing.contract.report import ContractReport, Rule, Verdicts
 from raytx.orchestrator.testing.contract.rules import (
-    PAIRED,
-    SINGLE,
-    SINGLE_PREPARED,
     ConflictingRequests,
+    check_pair,
     check_query,
+    check_sample,
     expect_answer,
-    first_answer,
-    replays,
-    replays_after,
+    expect_restored,
     run_random_case,
     sample_queries,
 )
@@ -108,22 +105,16 @@ def check_app(
     """
     if database is None:
         refuse_own_tables(app.services, NOT_IN_MEMORY)
-    run = _CleanRun(app, seed, ignore_keys, ignore_attributes, database)
+    setup = Setup(seed, ignore_keys, ignore_attributes, database)
+    run = _CleanRun(app, setup)
     entries = run.run_opening()
     checks = run.run_examples(examples)
-    reports = [
-        _Check(
-            service,
-            list(run.recorded[service.name].samples),
-            entries[service.name],
-            seed,
-            ignore_keys,
-            ignore_attributes,
-            database,
-        ).run(_case_numbers(cases, case), recorded=run.recorded[service.name])
-        for service in app.services
-        if not services or service.name in services
-    ]
+    reports = []
+    for name, service in app.by_service.items():
+        if not services or name in services:
+            harness, recorded = ContractHarness(service, setup, entries[name]), run.recorded[name]
+            samples = list(recorded.samples)
+            reports.append(_check(harness, samples, _case_numbers(cases, case), {}, recorded))
     if flows is None:
         flows = [one.name for one in checks if not services or services_of(one) & {*services}]
     return reports + [check.report(app) for flow, check in checks.items() if flow.name in flows]
@@ -184,15 +175,16 @@ def check_service(
         for name, given in requests.items()
         for request in given
     ]
-    initial = ContractHarness(service, SideEffectCheck(service, Verdicts(seed), ()))
+    initial = ContractHarness(service, Setup(seed))
     for number, (name, request) in enumerate(opening, OPENING):
         _run_opening(initial, number, Sample(name, prepares[name], encode_plain(request)))
-    check = _Check(service, samples, initial.journal.entries, seed, ignore_keys, ignore_attributes)
-    return check.run(_case_numbers(cases, case), asked)
+    setup = Setup(seed, ignore_keys, ignore_attributes)
+    harness = ContractHarness(service, setup, initial.journal.entries)
+    return _check(harness, samples, _case_numbers(cases, case), asked, None)
 
 
 def _run_opening(harness: ContractHarness, number: int, sample: Sample) -> None:
-    for kind in (Kind.PREPARE, Kind.COMMIT) if sample.prepares else (Kind.PERFORM,):
+    for kind in sample.lifecycles[0]:
         reply = harness.send(kind, number, sample)
         if reply.status not in (Status.YES, Status.ACK):
             raise ValueError(
@@ -207,11 +199,11 @@ def _case_numbers(cases: int, case: int | None) -> Sequence[int]:
 
 @dataclass(slots=True)
 class _Recorded:
-    """What the examples have shown of one service."""
+    """One service on which the examples run, and their requests."""
 
-    verdicts: Verdicts
+    harness: ContractHarness
     # Whether a flow may use it. Which operations a flow calls is then known only by running it
-    in_flow: bool
+    in_flow: bool = False
     samples: dict[Sample, None] = field(default_factory=dict)
     # Operations that were accepted, possibly only after other steps
     accepted: set[str] = field(default_factory=set)
@@ -219,110 +211,66 @@ class _Recorded:
     unconditional: set[str] = field(default_factory=set)
 
 
-class _Check:
-    def __init__(  # noqa: PLR0917
-        self,
-        service: Participant,
-        samples: Sequence[Sample],
-        entries: Sequence[Any],
-        seed: int,
-        ignore_keys: Collection[str],
-        ignore_attributes: Collection[str],
-        database: ScratchDatabase | None = None,
-    ) -> None:
-        self._service, self._samples, self._verdicts = service, samples, Verdicts(seed)
-        # By operation: why its sample requests were refused
-        self._refusal_codes: dict[str, set[str]] = {}
-        self._harness = ContractHarness(
-            service,
-            SideEffectCheck(service, self._verdicts, ignore_attributes),
-            entries,
-            ignore_keys,
-            database,
+def _check(
+    harness: ContractHarness,
+    samples: Sequence[Sample],
+    cases: Sequence[int],
+    queries: Mapping[str, Sequence[bytes]],
+    recorded: _Recorded | None,
+) -> ContractReport:
+    service, verdicts = harness.service, harness.verdicts
+    replies: dict[str, list[Reply]] = {name: [] for name in service.operations()}
+    for sample in samples:
+        replies[sample.operation].append(check_sample(harness, sample))
+    for name, model in service.models_of_queries().items():
+        check_query(harness, name, queries.get(name) or sample_queries(model, samples), samples)
+    conflicting = ConflictingRequests(harness, samples)
+    for one, other in conflicting.pairs():
+        check_pair(harness, one, other)
+    cases = () if harness.locks else cases
+    for case in cases if samples else ():
+        run_random_case(harness, conflicting, case)
+    # Some requests make sense only after the earlier steps of their transaction
+    if recorded is not None and (recorded.in_flow or harness.locks):
+        verdicts.checks += recorded.harness.verdicts.checks
+        for key, finding in recorded.harness.verdicts.found.items():
+            verdicts.found.setdefault(key, finding)
+    else:
+        recorded = _Recorded(harness)
+    notes = tuple(_check_coverage(verdicts, replies, recorded))
+    answers = {name: dict(Counter(map(_answer_name, found))) for name, found in replies.items()}
+    return verdicts.report(service.name, len(cases), answers=answers, notes=notes)
+
+
+def _check_coverage(
+    verdicts: Verdicts, replies: Mapping[str, Sequence[Reply]], recorded: _Recorded
+) -> Iterator[str]:
+    """Yield a note for each operation that a correct flow may leave unchecked."""
+    for operation, found in replies.items():
+        is_covered = operation in recorded.accepted or "yes" in map(_answer_name, found)
+        codes = ", ".join(sorted({reply.code for reply in found if reply.code}))
+        problem = (
+            f"no sample request was accepted{f' ({codes})' if codes else ''}, so almost "
+            "nothing was checked: give the app an `opening` that makes them possible, or add "
+            "requests or examples that are accepted"
         )
-
-    def run(
-        self,
-        cases: Sequence[int],
-        queries: Mapping[str, Sequence[bytes]] | None = None,
-        recorded: _Recorded | None = None,
-    ) -> ContractReport:
-        verdicts, locks = self._verdicts, self._service.is_serializable
-        answers = self._singles()
-        for name, model in self._service.models_of_queries().items():
-            requests = (queries or {}).get(name) or sample_queries(model, self._samples)
-            check_query(self._harness, name, requests, self._samples)
-        conflicting = ConflictingRequests(self._harness, self._samples)
-        self._pairs(conflicting)
-        cases = () if locks else cases
-        for case in cases if self._samples else ():
-            run_random_case(self._harness, conflicting, verdicts, case)
-        if recorded is not None and (recorded.in_flow or locks):
-            # Some requests make sense only after the earlier steps of their transaction
-            verdicts.checks += recorded.verdicts.checks
-            for key, finding in recorded.verdicts.found.items():
-                verdicts.found.setdefault(key, finding)
-        notes = tuple(self._check_coverage(answers, recorded))
-        return ContractReport(
-            self._service.name,
-            verdicts.seed,
-            len(cases),
-            dict(verdicts.checks),
-            {name: dict(counts) for name, counts in answers.items()},
-            tuple(verdicts.found.values()),
-            notes,
-        )
-
-    def _singles(self) -> Mapping[str, Mapping[str, int]]:
-        answers: dict[str, Counter[str]] = {name: Counter() for name in self._service.operations()}
-        for sample in self._samples:
-            answer = first_answer(self._harness, sample)
-            answers[sample.operation][_answer_name(answer.status)] += 1
-            if answer.code:
-                self._refusal_codes.setdefault(sample.operation, set()).add(answer.code)
-            rules = (*SINGLE, *SINGLE_PREPARED) if sample.prepares else SINGLE
-            for rule in (replays,) if self._harness.locks else rules:
-                rule(self._harness, sample)
-        return answers
-
-    def _pairs(self, conflicting: ConflictingRequests) -> None:
-        for one, other in conflicting.pairs():
-            for rule in (replays_after,) if self._harness.locks else PAIRED:
-                rule(self._harness, one, other)
-
-    def _check_coverage(
-        self, answers: Mapping[str, Mapping[str, int]], recorded: _Recorded | None
-    ) -> Iterator[str]:
-        """Yield a note for each operation that a correct flow may leave unchecked."""
-        for operation, counts in answers.items():
-            is_covered = bool(counts.get("yes"))
-            if recorded is not None and (recorded.in_flow or self._harness.locks):
-                is_covered |= operation in recorded.accepted
-            codes = ", ".join(sorted(self._refusal_codes.get(operation, ())))
-            problem = (
-                f"no sample request was accepted{f' ({codes})' if codes else ''}, so almost "
-                "nothing was checked: give the app an `opening` that makes them possible, or add "
-                "requests or examples that are accepted"
+        if is_covered or not recorded.in_flow or (found and operation in recorded.unconditional):
+            verdicts.expect(Rule.COVERED, is_covered, operation, problem)
+        elif found:
+            yield f"{operation}: {problem}"
+        else:
+            yield (
+                f"{operation} was not checked, because no example reaches it: add one that "
+                "does, or use check_service"
             )
-            if is_covered or recorded is None or not recorded.in_flow:
-                self._verdicts.expect(Rule.COVERED, is_covered, operation, problem)
-            elif not counts:
-                yield (
-                    f"{operation} was not checked, because no example reaches it: add one that "
-                    "does, or use check_service"
-                )
-            elif operation in recorded.unconditional:
-                self._verdicts.expect(Rule.COVERED, is_covered, operation, problem)
-            else:
-                yield f"{operation}: {problem}"
 
 
-def _answer_name(status: Status) -> str:
-    return "yes" if status is Status.ACK else status.name.lower()
+def _answer_name(reply: Reply) -> str:
+    return "yes" if reply.status is Status.ACK else reply.status.name.lower()
 
 
 def _sent(saga: Saga, given: BaseModel) -> BaseModel:
-    """Encode and decode an input, as it is before the orchestrator reads it."""
+    """Encode and decode an input, as it is before a shard reads it."""
     read = saga.decode_input(saga.encode_input(given))
     try:
         check_unchanged(given, read)
@@ -344,28 +292,13 @@ class _Held(NamedTuple):
 class _CleanRun:
     """All services of an app, and one transaction after the other without faults."""
 
-    def __init__(
-        self,
-        app: App,
-        seed: int,
-        ignore_keys: Collection[str],
-        ignore_attributes: Collection[str],
-        database: ScratchDatabase | None,
-    ) -> None:
-        self._app, self._seed, self._database = app, seed, database
+    def __init__(self, app: App, setup: Setup) -> None:
+        self._app, self._seed, self._database = app, setup.seed, setup.database
         flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]
         in_flows = {name for flow in flows for name in services_of(flow)}
+        self._harnesses = {one.name: ContractHarness(one, setup) for one in app.services}
         self.recorded = {
-            name: _Recorded(Verdicts(seed), name in in_flows) for name in app.by_service
-        }
-        self._harnesses = {
-            name: ContractHarness(
-                service,
-                SideEffectCheck(service, self.recorded[name].verdicts, ignore_attributes),
-                ignored=ignore_keys,
-                database=database,
-            )
-            for name, service in app.by_service.items()
+            name: _Recorded(harness, name in in_flows) for name, harness in self._harnesses.items()
         }
         self._number = OPENING
         self._held: list[_Held] = []
@@ -373,11 +306,12 @@ class _CleanRun:
     def run_opening(self) -> dict[str, list[Any]]:
         """Run the app's opening transactions, and return each service's journal."""
         for number, (saga, given) in enumerate(self._app.opening_inputs()):
+            sent = _sent(saga, given)
             if isinstance(saga, Flow):
-                last = FlowCheck(saga, self, self._seed).transact(_payload(saga, given))
+                last = FlowCheck(saga, self, self._seed).transact(saga.encode_input(sent))
                 refused = f"{last.code} {last.message}" if isinstance(last, Fail) else ""
             else:
-                refused = self._transact(saga, _sent(saga, given))
+                refused = self._transact(saga, sent)
             if refused:
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION,
@@ -391,13 +325,14 @@ class _CleanRun:
         """Run the first examples of every saga and flow that has any."""
         checks = {}
         for saga in (saga for saga in self._app.sagas if saga.example):
+            inputs = (_sent(saga, saga.sample(number)) for number in range(count))
             if isinstance(saga, Flow):
                 checks[saga] = FlowCheck(saga, self, self._seed)
-            for number in range(count):
-                if isinstance(saga, Flow):
-                    checks[saga].explore(_payload(saga, saga.sample(number)))
-                else:
-                    self._transact(saga, _sent(saga, saga.sample(number)))
+                for given in inputs:
+                    checks[saga].explore(saga.encode_input(given))
+            else:
+                for given in inputs:
+                    self._transact(saga, given)
         return checks
 
     def begin(self) -> str:
@@ -490,20 +425,13 @@ class _CleanRun:
             self._send(Kind.ROLLBACK, step, sample)
             # After a wrong rollback, the earlier steps are not to blame
             if is_restored and not harness.locks:
-                left = differences(before, harness.state())
-                problem = "after the rollback, the state is not that before the prepare"
-                harness.expect(Rule.RESTORES, not left, sample, problem, difference=left)
-                is_restored = not left
+                is_restored = expect_restored(harness, sample, before)
 
     def _send(self, kind: Kind, step: Step | FlowStep | LoggedStep, sample: Sample) -> Reply:
         reply = self._harnesses[step.service].send(kind, self._number, sample, step.name)
-        if kind in (Kind.PREPARE, Kind.PERFORM) and reply.status in (Status.YES, Status.ACK):
+        if kind is sample.first and reply.status in (Status.YES, Status.ACK):
             self.recorded[step.service].accepted.add(step.operation)
         return reply
-
-
-def _payload(flow: Flow, given: BaseModel) -> bytes:
-    return flow.encode_input(_sent(flow, given))
 
 
 def _in_order(saga: Saga, steps: Sequence[Step]) -> list[Step]:

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import chain
 from typing import Any, Protocol
 
 import msgspec
@@ -87,7 +88,7 @@ class _Choices:
     def __init__(self, given: tuple[int, ...]) -> None:
         self._given = given
         self._made: list[int] = []
-        # Each with what it would try
+        # The choices that lead to each alternative, after a key for what it would try
         self.alternatives: list[tuple[Hashable, tuple[int, ...]]] = []
 
     def choose(self, about: Hashable, options: Sequence[Any]) -> Any:
@@ -130,17 +131,8 @@ class FlowCheck:
         """Replay the paths in other processes too, unless the flow is already known to be wrong."""
         verdicts = self._verdicts
         notes = () if verdicts.found else (*self._unreached_events(), *self._replay_elsewhere(app))
-        found = tuple(verdicts.found.values())
-        return ContractReport(
-            self._flow.name,
-            verdicts.seed,
-            len(self._paths),
-            dict(verdicts.checks),
-            {},
-            found,
-            notes,
-            is_flow=True,
-        )
+        name, paths = self._flow.name, len(self._paths)
+        return verdicts.report(name, paths, answers={}, notes=notes, is_flow=True)
 
     def _run(self, payload: bytes, choices: _Choices, *, keep: bool) -> Next:
         flow, transaction = self._flow, self._services.begin()
@@ -153,11 +145,12 @@ class FlowCheck:
         self._services.end(flow, payload, last, keep=keep)
         path.ending = _ending(last)
         self._paths.append(path)
-        used = self._nondeterminism.take()
-        self._expect(Rule.DETERMINISTIC, _used(used[0]) if used else "", path)
+        used = self._nondeterminism.first_use()
+        self._expect(Rule.DETERMINISTIC, used and _used(used), path)
         self._expect(Rule.RUNS, _fault(last, path) or _never_awaited(warned), path)
         if not self._verdicts.found:
-            for problem in replay_prefixes(flow, path):
+            for count in range(len(path.records) + 1):
+                problem = _replay(flow, path, count)
                 self._expect(Rule.DETERMINISTIC, problem and f"{problem}; {_SAME_PROCESS}", path)
         return last
 
@@ -189,7 +182,7 @@ class FlowCheck:
         )
         answer = refusal if code else self._services.prepare(step, unconditional=is_plain)
         path.asked[step.name], path.answers[step.name] = _request_of(step), answer
-        path.story.append(f"{_described(step)}: {answer.code or 'accepted'}")
+        path.story.append(f"{_described(*_request_of(step))}: {answer.code or 'accepted'}")
         return answer
 
     def _wake(self, stage: Staged, path: Path, choices: _Choices) -> int:
@@ -235,33 +228,22 @@ class FlowCheck:
             )
 
     def _expect(self, rule: Rule, problem: str, path: Path) -> None:
-        self._verdicts.expect(
-            rule,
-            not problem,
-            self._flow.name,
-            problem,
-            request=decode_plain(path.begun.input),
-            sent=path.story,
-        )
+        name, request = self._flow.name, decode_plain(path.begun.input)
+        self._verdicts.expect(rule, not problem, name, problem, request=request, sent=path.story)
 
 
 def refusal_codes(step: FlowStep) -> list[str]:
     """The codes to refuse a step with: also those that its caller may compare `.code` with."""
     code = step.site.code
     constants = code.co_consts if "code" in code.co_names else ()
-    flat = (one for item in constants for one in (item if _is_collection(item) else [item]))
+    collections = (item for item in constants if isinstance(item, tuple | frozenset))
+    flat = chain(constants, *collections)
     named = sorted({one for one in flat if isinstance(one, str) and _CODE.fullmatch(one)})
     return [SIMULATED_DECLINE, *named]
 
 
-def replay_prefixes(flow: Flow, path: Path) -> Iterator[str]:
-    """Recover the flow after each of its records; yield how it then differs, "" if it does not."""
-    for count in range(len(path.records) + 1):
-        yield _replay(flow, path, count)
-
-
 def _replay(flow: Flow, path: Path, count: int) -> str:
-    """Run the function on a prefix of the records, up to its next record or its end."""
+    """Recover a flow from its first records, up to the next; return how it differs, or ""."""
     run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]))
     following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
     try:
@@ -328,25 +310,19 @@ def _import_path_of(app: App, flow: Flow) -> str:
     return ""
 
 
-def _is_collection(constant: Any) -> bool:
-    return isinstance(constant, tuple | frozenset)
-
-
 def _request_of(step: FlowStep) -> tuple[str, str, bytes]:
     return step.service, step.operation, step.request
 
 
-def _described(step: FlowStep) -> str:
-    return f"{step.service}.{step.operation} {short(decode_plain(step.request))}"
+def _described(service: str, operation: str, request: bytes) -> str:
+    return f"{service}.{operation} {short(decode_plain(request))}"
 
 
 def _other_request(step: FlowStep, path: Path) -> str:
-    before = "did not"
-    if step.name in path.asked:
-        service, operation, request = path.asked[step.name]
-        before = f"asked for {service}.{operation} {short(decode_plain(request))}"
+    first = path.asked.get(step.name)
+    now, before = _described(*_request_of(step)), first and f"asked for {_described(*first)}"
     return (
-        f"on replay, the flow asked for {_described(step)} ({step.site}), but at first it {before}"
+        f"on replay, the flow asked for {now} ({step.site}), but at first it {before or 'did not'}"
     )
 
 
@@ -368,7 +344,7 @@ def _used(call: str) -> str:
 
 
 def await_advice(message: str) -> str:
-    """What to add to the error of a flow that has used a coroutine instead of its result."""
+    """Return advice for a flow that has used a coroutine instead of its result."""
     if "coroutine" in message.partition(" (")[0] and "tx.gather" not in message:
         return ": write await before tx.step, tx.gather, tx.wait or your own call"
     return ""

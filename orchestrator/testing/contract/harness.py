@@ -22,7 +22,7 @@ from raytx.orchestrator.core.messages import (
 )
 from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.testing.contract.report import Rule, Verdicts, differences, short
@@ -43,6 +43,17 @@ class Sample(NamedTuple):
     prepares: bool
     request: bytes
 
+    @property
+    def first(self) -> Kind:
+        """The kind of the message that carries the request."""
+        return Kind.PREPARE if self.prepares else Kind.PERFORM
+
+    @property
+    def lifecycles(self) -> list[tuple[Kind, ...]]:
+        if not self.prepares:
+            return [(Kind.PERFORM,)]
+        return [(Kind.PREPARE, Kind.COMMIT), (Kind.PREPARE, Kind.ROLLBACK)]
+
 
 class Message(NamedTuple):
     """A message about the step of a transaction, which has a small number for a name."""
@@ -54,84 +65,70 @@ class Message(NamedTuple):
     step: str = ""
 
     def __str__(self) -> str:
-        request = (
-            f" {short(decode_plain(self.sample.request))}"
-            if self.kind in (Kind.PREPARE, Kind.PERFORM)
-            else ""
-        )
-        return f"{self.number}: {self.kind.name.lower()} {self.sample.operation}{request}"
+        text = f"{self.number}: {self.kind.name.lower()} {self.sample.operation}"
+        if self.kind is not self.sample.first:
+            return text
+        return f"{text} {short(decode_plain(self.sample.request))}"
 
 
-class SideEffectCheck:
-    """Checks what handlers use and change outside the state, except `ignored` attributes."""
+class Setup(NamedTuple):
+    """The arguments of `check_app` that apply to every service."""
 
-    def __init__(self, service: Participant, verdicts: Verdicts, ignored: Collection[str]) -> None:
-        self.verdicts = verdicts
+    seed: int
+    ignore_keys: Collection[str] = ()
+    ignore_attributes: Collection[str] = ()
+    database: ScratchDatabase | None = None
+
+
+class _HandlerChecks:
+    """Checks what a service's handlers use and change outside the state, in all its forks."""
+
+    def __init__(self, service: Participant, setup: Setup) -> None:
+        self.verdicts = Verdicts(setup.seed)
         # The service's operations are frozen, and slow to compare
-        self._attributes = HiddenStateCheck(service, {*ignored, "_bound"})
+        self._attributes = HiddenStateCheck(service, {*setup.ignore_attributes, "_bound"})
         self._nondeterminism = NondeterminismCheck()
 
     def watch(self, call: HandlerCall, run: Callable[[], Any], sent: Sequence[str]) -> Any:
         """Call a handler, and check its side effects."""
-        given = _encoded(call)
+        handler, given = f"{call.part}_{call.operation}", _encoded(call)
+
+        def expect(rule: Rule, problem: str, request: Any = call.request) -> None:
+            self.verdicts.expect(
+                rule, not problem, call.operation, problem, request=request, sent=sent
+            )
+
         try:
             returned = self._nondeterminism.run(run)
         finally:
-            self._check_call(call, given, sent)
-            self.check_attributes(
-                f"{call.part}_{call.operation}", call.operation, call.request, sent
+            changed = "" if _encoded(call) == given else f"{handler} changed its request or result"
+            expect(Rule.READ_ONLY, changed, decode_plain(given[0]))
+            used = self._nondeterminism.first_use()
+            expect(
+                Rule.REPLAYS, used and f"{handler} used {used}: a replay would get another value"
             )
+            expect(Rule.CODEC, _codec_problem(call.request, f"the request of {handler}"))
+            self.check_attributes(handler, call.operation, call.request, sent)
         # Nobody reads the answer to a query back
         if isinstance(returned, BaseModel) and call.part != "query":
-            self._check_encoding(returned, "result", call, sent)
+            expect(Rule.CODEC, _codec_problem(returned, f"the result of {handler}"))
         return returned
 
     def check_attributes(
         self, handler: str, operation: str, request: Any, sent: Sequence[str]
     ) -> None:
-        changed = self._attributes.changed()
-        names = ", ".join(f"self.{name}" for name in changed)
+        names = ", ".join(f"self.{name}" for name in self._attributes.changed())
         problem = (
             f"{handler} changed {names}: only the state is stored and rolled back "
             "(exempt a client with --ignore-attribute, or ignore_attributes=)"
         )
         self.verdicts.expect(
-            Rule.KEEPS_NOTHING, not changed, operation, problem, request=request, sent=sent
-        )
-
-    def _check_call(self, call: HandlerCall, given: tuple[bytes, ...], sent: Sequence[str]) -> None:
-        handler = f"{call.part}_{call.operation}"
-        self.verdicts.expect(
-            Rule.READ_ONLY,
-            _encoded(call) == given,
-            call.operation,
-            f"{handler} changed its request or result",
-            request=decode_plain(given[0]),
-            sent=sent,
-        )
-        used = self._nondeterminism.take()
-        problem = f"{handler} used {used[0] if used else ''}: a replay would get another value"
-        self.verdicts.expect(
-            Rule.REPLAYS, not used, call.operation, problem, request=call.request, sent=sent
-        )
-        self._check_encoding(call.request, "request", call, sent)
-
-    def _check_encoding(
-        self, model: BaseModel, what: str, call: HandlerCall, sent: Sequence[str]
-    ) -> None:
-        problem = codec_problem(model)
-        self.verdicts.expect(
-            Rule.CODEC,
-            not problem,
-            call.operation,
-            f"the {what} of {call.part}_{call.operation} {problem}",
-            request=call.request,
-            sent=sent,
+            Rule.KEEPS_NOTHING, not names, operation, problem, request=request, sent=sent
         )
 
 
 class ContractHarness:
-    """One service on its own journal; keys with an `ignored` prefix are not compared.
+    """One service on its own journal.
 
     The `database` of a `SqlService` holds one state at a time. Only the newest fork can therefore
     receive messages; older ones keep their last `state`.
@@ -140,36 +137,32 @@ class ContractHarness:
     def __init__(
         self,
         service: Participant,
-        side_effects: SideEffectCheck,
+        setup: Setup,
         entries: Iterable[Any] = (),
-        ignored: Collection[str] = (),
-        database: ScratchDatabase | None = None,
+        checks: _HandlerChecks | None = None,
     ) -> None:
-        self._service, self._side_effects, self._ignored = service, side_effects, tuple(ignored)
+        self.service, self._setup = service, setup
+        self._checks = checks or _HandlerChecks(service, setup)
+        self.verdicts, self.locks = self._checks.verdicts, service.is_serializable
         self.journal = Journal(service.name, entries)
         self.sent: list[str] = []
-        # Handler calls that did not raise, with their results.
-        self.calls: list[tuple[HandlerCall, Any]] = []
+        # Handler calls that did not raise
+        self.calls: list[HandlerCall] = []
         self._attempts = 0
-        self._database = database if service.has_own_tables else None
-        self._case = database.case if database else 0
+        self._ignored = tuple(setup.ignore_keys)
+        self._database = setup.database if service.has_own_tables else None
+        self._case = self._database.case if self._database else 0
         # The contents of the database, and whether a handler has run since they were read
         self._cells: Mapping[str, bytes] = {}
         self._is_stale = False
         self._participant = self._open()
-
-    @property
-    def locks(self) -> bool:
-        return self._service.is_serializable
 
     def fork(self) -> ContractHarness:
         if self._database is not None:
             assert not self.sent, "a database can only return to its saved contents"
             self._database.restore()
             self._cells = self._cells or self._database.cells(self._ignored)
-        fork = ContractHarness(
-            self._service, self._side_effects, self.journal.entries, self._ignored, self._database
-        )
+        fork = ContractHarness(self.service, self._setup, self.journal.entries, self._checks)
         fork._cells = self._cells
         return fork
 
@@ -183,14 +176,10 @@ class ContractHarness:
         before = self.state()
         (reply,) = self.send_all([Message(kind, number, sample, step)])
         if reply.status in _NOTHING_DONE:
-            left = differences(before, self.state())
-            self.expect(
-                Rule.NO_LEAK,
-                not left,
-                sample,
-                f"{kind.name.lower()} answered {_answer(reply)}",
-                difference=left,
-            )
+            answer = f"{reply.status.name} {reply.code}".strip()
+            detail = f" ({reply.message})" if reply.message else ""
+            problem = f"{kind.name.lower()} answered {answer}{detail}"
+            self.expect_state(Rule.NO_LEAK, before, sample, problem)
         self.check_end(sample, reply)
         return reply
 
@@ -198,7 +187,7 @@ class ContractHarness:
         """Send several messages as one batch, and return all replies."""
         replies = self.post(messages)
         while self._participant.busy or self._participant.asked:
-            replies.extend(self.answer())
+            replies.extend(self.answer(self.waits))
         return replies
 
     def post(self, messages: Sequence[Message]) -> list[Reply]:
@@ -210,24 +199,18 @@ class ContractHarness:
         )
         return self._turn()
 
-    def answer(self) -> list[Reply]:
-        for key in list(self._participant.asked):
+    def answer(self, keys: Iterable[tuple[str, str]]) -> list[Reply]:
+        """Let asynchronous parts answer, even if their transaction has been rolled back."""
+        for key in keys:
             self._participant.answer(key)
-            self._side_effects.check_attributes(
-                f"the asynchronous part of {key[1]}", key[1], None, self.sent
-            )
+            step = key[1]
+            self._checks.check_attributes(f"the asynchronous part of {step}", step, None, self.sent)
         return self._turn()
 
     @property
     def waits(self) -> list[tuple[str, str]]:
         """(transaction, step) whose asynchronous part has not answered."""
         return list(self._participant.asked)
-
-    def answer_late(self, keys: Iterable[tuple[str, str]]) -> list[Reply]:
-        """Let asynchronous parts answer although their transaction may be rolled back."""
-        for key in keys:
-            self._participant.answer(key)
-        return self._turn()
 
     def query(self, name: str, request: bytes) -> bytes | DefiniteError:
         """Ask a query; return its answer or error."""
@@ -255,7 +238,7 @@ class ContractHarness:
         *,
         difference: Sequence[str] = (),
     ) -> None:
-        self._side_effects.verdicts.expect(
+        self.verdicts.expect(
             rule,
             holds,
             sample.operation,
@@ -265,28 +248,36 @@ class ContractHarness:
             sent=self.sent,
         )
 
+    def expect_state(
+        self, rule: Rule, expected: Mapping[str, bytes], sample: Sample, problem: str
+    ) -> bool:
+        left = differences(expected, self.state())
+        self.expect(rule, not left, sample, problem, difference=left)
+        return not left
+
     def broke(self, rule: Rule, sample: Sample) -> bool:
         """Return whether the sample's operation has already broken the rule."""
-        return (rule, sample.operation) in self._side_effects.verdicts.found
+        return (rule, sample.operation) in self.verdicts.found
 
     def _open(self) -> LocalParticipant:
         if self._database is None:
-            return self._service.local(self.journal, self._watch)
-        service = cast("BoundService", self._service)
+            return self.service.local(self.journal, self._watch)
+        service = cast("BoundService", self.service)
         return LocalService(service, self.journal, self._watch, self._database.service_tables)
 
     def _watch(self, call: HandlerCall, run: Callable[[], Any]) -> Any:
         if self._database is not None:
             assert self._case == self._database.case, "a newer fork has taken over the database"
-            self._database.handler = f"service {self._service.name!r}: {call.part}_{call.operation}"
+            self._database.handler = f"service {self.service.name!r}: {call.part}_{call.operation}"
             self._is_stale = True
-        returned = self._side_effects.watch(call, run, self.sent)
-        self.calls.append((call, returned))
+        returned = self._checks.watch(call, run, self.sent)
+        self.calls.append(call)
         return returned
 
     def _command(self, message: Message) -> Command:
         self._attempts += 1
-        request = message.sample.request if message.kind in (Kind.PREPARE, Kind.PERFORM) else b""
+        request = message.sample.request if message.kind is message.sample.first else b""
+        execution = ALL_EXECUTIONS if message.kind is Kind.ROLLBACK else 1
         return Command(
             transaction_id(message.number),
             message.step or message.sample.operation,
@@ -295,13 +286,8 @@ class ContractHarness:
             1,
             message.sample.operation,
             request,
-            execution=self._execution_of(message.kind),
+            execution=execution if self.locks else 0,
         )
-
-    def _execution_of(self, kind: Kind) -> int:
-        if not self._service.is_serializable:
-            return 0
-        return ALL_EXECUTIONS if kind is Kind.ROLLBACK else 1
 
     def _turn(self) -> list[Reply]:
         mails = self._participant.turn(BEGAN_MS, 0)
@@ -318,37 +304,18 @@ def number_of(transaction: str) -> int:
     return int(transaction[-10:], 16)
 
 
-def codec_problem(model: BaseModel) -> str:
-    """Return what is lost or refused when a model is encoded and decoded; "" = nothing."""
+def _codec_problem(model: BaseModel, what: str) -> str:
+    """Describe what goes wrong when a model is encoded and decoded; "" if nothing does."""
     codec = codec_of(type(model))
     try:
         payload, back = codec.encode(model)
         again, _ = codec.encode(back)
     except ValueError as error:
-        return f"cannot be encoded and decoded again: {error}"
-    return (
-        ""
-        if back == model and again == payload
-        else f"changes when encoded and decoded: {model!r} becomes {back!r}"
-    )
+        return f"{what} cannot be encoded and decoded again: {error}"
+    if back == model and again == payload:
+        return ""
+    return f"{what} changes when encoded and decoded: {model!r} becomes {back!r}"
 
 
-def refused_request(reply: Reply) -> bool:
-    """Return whether the request itself was invalid."""
-    return reply.status is Status.NO and reply.code == ErrorCode.INVALID_INPUT
-
-
-def same_answer(one: Reply, other: Reply) -> bool:
-    """Return whether two replies are the same, apart from the text of an error."""
-    return (one.status, one.code, one.result) == (other.status, other.code, other.result)
-
-
-def _answer(reply: Reply) -> str:
-    return f"{reply.status.name} {reply.code}".strip() + (
-        f" ({reply.message})" if reply.message else ""
-    )
-
-
-def _encoded(call: HandlerCall) -> tuple[bytes, ...]:
-    models: Mapping[str, BaseModel | None] = {"request": call.request, "result": call.result}
-    return tuple(encode_plain(model) for model in models.values() if model is not None)
+def _encoded(call: HandlerCall) -> list[bytes]:
+    return [encode_plain(model) for model in (call.request, call.result) if model is not None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any
 
@@ -124,7 +124,7 @@ class Verdicts:
         rule: Rule,
         holds: bool,  # noqa: FBT001
         operation: str,
-        told: str,
+        problem: str,
         *,
         request: Any = None,
         difference: Iterable[str] = (),
@@ -133,28 +133,18 @@ class Verdicts:
         self.checks[rule] += 1
         if holds:
             return
-        known = self.found.get((rule, operation))
-        times = 1 if known is None else known.times + 1
-        if known is None:
-            case = "" if self.case is None else f", case={self.case}"
-            known = Finding(
-                rule,
-                operation,
-                told,
-                request,
-                tuple(difference),
-                tuple(sent),
-                f"seed={self.seed}{case}",
-            )
+        if known := self.found.get((rule, operation)):
+            self.found[rule, operation] = replace(known, times=known.times + 1)
+            return
+        replay = f"seed={self.seed}" + ("" if self.case is None else f", case={self.case}")
         self.found[rule, operation] = Finding(
-            rule,
-            operation,
-            known.told,
-            known.request,
-            known.difference,
-            known.sent,
-            known.replay,
-            times,
+            rule, operation, problem, request, tuple(difference), tuple(sent), replay
+        )
+
+    def report(self, name: str, cases: int, **details: Any) -> ContractReport:
+        findings = tuple(self.found.values())
+        return ContractReport(
+            name, self.seed, cases, dict(self.checks), findings=findings, **details
         )
 
 
@@ -175,11 +165,9 @@ def differences(expected: Mapping[str, bytes], found: Mapping[str, bytes]) -> li
         f"{key}: expected {_shown(expected.get(key))}, found {_shown(found.get(key))}"
         for key in keys[:SHOWN_KEYS_MAX]
     ]
-    return (
-        [*lines, f"and {len(keys) - SHOWN_KEYS_MAX} more keys"]
-        if len(keys) > SHOWN_KEYS_MAX
-        else lines
-    )
+    if len(keys) > SHOWN_KEYS_MAX:
+        lines.append(f"and {len(keys) - SHOWN_KEYS_MAX} more keys")
+    return lines
 
 
 def _canonical(value: bytes | None) -> Any:

@@ -7,7 +7,8 @@ transactions at once, with duplicate messages, batches and restarts.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import product
 from typing import Any, Final
 
@@ -16,15 +17,8 @@ from pydantic import BaseModel
 from raytx.orchestrator.core.messages import Kind, Reply, Status
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.testing.contract.harness import (
-    ContractHarness,
-    Message,
-    Sample,
-    number_of,
-    refused_request,
-    same_answer,
-)
-from raytx.orchestrator.testing.contract.report import Rule, Verdicts, differences, differing
+from raytx.orchestrator.testing.contract.harness import ContractHarness, Message, Sample, number_of
+from raytx.orchestrator.testing.contract.report import Rule, differences, differing
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
 REPEATS = 3
@@ -43,48 +37,53 @@ _ORDERS: Final = (
 REQUESTS_MAX = 4
 
 TRANSACTIONS = (2, 4)
-TURNS = (8, 16)
+BATCHES = (8, 16)
 BATCH_MAX = 4
 # Probability of a restart after each batch.
 RESTART_SHARE = 0.15
 # A handler's name, and the transaction it ran for.
 _Ran = tuple[str, int]
 _ENDS: Final = (Kind.COMMIT, Kind.ROLLBACK, Kind.ROLLBACK, None)
-_KINDS: Final = {
-    "prepare": Kind.PREPARE,
-    "commit": Kind.COMMIT,
-    "rollback": Kind.ROLLBACK,
-    "perform": Kind.PERFORM,
-}
 
-# For each two operations, so many pairs of different requests, and so many of equal ones.
+# For any two operations, the most pairs of different requests, and of equal ones
 PAIRS_MAX = 6
 # Share of a random case's transactions that conflict with its first one.
 CONFLICTING_SHARE = 0.6
 
 
-def first_answer(harness: ContractHarness, sample: Sample) -> Reply:
-    """Send a sample request in the initial state; it must be answered, not fail."""
-    reply = harness.fork().send(PREPARE if sample.prepares else PERFORM, _A, sample)
+def check_sample(harness: ContractHarness, sample: Sample) -> Reply:
+    """Check the rules for one transaction, and return its answer in the initial state."""
+    reply = harness.fork().send(sample.first, _A, sample)
     expect_answer(harness, sample, reply)
+    if not harness.locks:
+        idempotent(harness, sample)
+    replays(harness, sample)
+    if sample.prepares and not harness.locks:
+        for rule in (restores, empty, rolled_back_refusal, late_answer):
+            rule(harness, sample)
     return reply
+
+
+def check_pair(harness: ContractHarness, sample: Sample, other: Sample) -> None:
+    for rule in (replays,) if harness.locks else (own_share, finishes):
+        rule(harness, sample, other)
 
 
 def expect_answer(harness: ContractHarness, sample: Sample, reply: Reply) -> None:
     instead = "Refused" if harness.locks else "Refused or NotYet"
-    harness.expect(
-        Rule.ANSWERS,
-        reply.status is not Status.ERROR,
-        sample,
-        f"it raised {reply.message}: return {instead} instead, since an exception is "
-        "retried until the deadline",
+    problem = (
+        f"it raised {reply.message}: return {instead} instead, since an exception is retried "
+        "until the deadline"
     )
-    harness.expect(
-        Rule.ANSWERS,
-        not refused_request(reply),
-        sample,
-        f"the sample request is invalid: {reply.message}",
-    )
+    harness.expect(Rule.ANSWERS, reply.status is not Status.ERROR, sample, problem)
+    is_invalid = reply.status is Status.NO and reply.code == ErrorCode.INVALID_INPUT
+    problem = f"the sample request is invalid: {reply.message}"
+    harness.expect(Rule.ANSWERS, not is_invalid, sample, problem)
+
+
+def expect_restored(harness: ContractHarness, sample: Sample, before: dict[str, bytes]) -> bool:
+    problem = "after the rollback, the state is not that before the prepare"
+    return harness.expect_state(Rule.RESTORES, before, sample, problem)
 
 
 def restores(harness: ContractHarness, sample: Sample) -> None:
@@ -97,9 +96,7 @@ def restores(harness: ContractHarness, sample: Sample) -> None:
         if restart:
             fork.reopen()
         fork.send(ROLLBACK, _A, sample)
-        left = differences(before, fork.state())
-        problem = "after the rollback, the state is not that before the prepare"
-        fork.expect(Rule.RESTORES, not left, sample, problem, difference=left)
+        expect_restored(fork, sample, before)
 
 
 def own_share(harness: ContractHarness, sample: Sample, other: Sample) -> None:
@@ -112,14 +109,22 @@ def own_share(harness: ContractHarness, sample: Sample, other: Sample) -> None:
         return
     prepared = alone.state()
     alone.send(COMMIT, _B, other)
+    problem = (
+        "after its rollback, the state is not that after "
+        f"{other.operation} of the other transaction alone"
+    )
     for order in _ORDERS:
-        _around(
-            harness.fork(),
-            order,
-            (sample, other),
-            vote,
-            alone.state() if (COMMIT, _B) in order else prepared,
-        )
+        fork = harness.fork()
+        for kind, number in order:
+            reply = fork.send(kind, number, sample if number == _A else other)
+            is_accepted = reply.status is Status.YES if number == _A else _same(reply, vote)
+            if kind is PREPARE and not is_accepted:
+                # One held what the other needed: there is nothing to compare.
+                break
+        else:
+            fork.send(ROLLBACK, _A, sample)
+            expected = alone.state() if (COMMIT, _B) in order else prepared
+            fork.expect_state(Rule.OWN_SHARE, expected, sample, problem)
 
 
 def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
@@ -136,32 +141,9 @@ def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
             fork.send(COMMIT, _A, sample)
 
 
-def _around(
-    fork: ContractHarness,
-    order: Sequence[tuple[Kind, int]],
-    samples: tuple[Sample, Sample],
-    vote: Reply,
-    expected: dict[str, bytes],
-) -> None:
-    for kind, number in order:
-        reply = fork.send(kind, number, samples[number - 1])
-        if kind is PREPARE and (
-            reply.status is not Status.YES or (number == _B and not same_answer(reply, vote))
-        ):
-            # One held what the other needed: there is nothing to compare.
-            return
-    fork.send(ROLLBACK, _A, samples[0])
-    left = differences(expected, fork.state())
-    problem = (
-        "after its rollback, the state is not that after "
-        f"{samples[1].operation} of the other transaction alone"
-    )
-    fork.expect(Rule.OWN_SHARE, not left, samples[0], problem, difference=left)
-
-
 def idempotent(harness: ContractHarness, sample: Sample) -> None:
     """Repeat each message: at once, in one batch, and after a restart."""
-    for ends in [(PREPARE, COMMIT), (PREPARE, ROLLBACK)] if sample.prepares else [(PERFORM,)]:
+    for ends in sample.lifecycles:
         fork = harness.fork()
         for kind in ends:
             first = fork.send(kind, _A, sample)
@@ -178,18 +160,11 @@ def _repeat(fork: ContractHarness, kind: Kind, sample: Sample, first: Reply) -> 
     repeated = [fork.send(kind, _A, sample), *fork.send_all([Message(kind, _A, sample)] * REPEATS)]
     fork.reopen()
     repeated.append(fork.send(kind, _A, sample))
-    left = differences(before, fork.state())
-    name = kind.name.lower()
-    fork.expect(
-        Rule.IDEMPOTENT, not left, sample, f"a repeated {name} changed something", difference=left
-    )
-    other = next((reply for reply in repeated if not same_answer(reply, first)), None)
-    fork.expect(
-        Rule.IDEMPOTENT,
-        other is None,
-        sample,
-        f"a repeated {name} was answered {other!r}, first {first!r}",
-    )
+    what = f"a repeated {kind.name.lower()}"
+    fork.expect_state(Rule.IDEMPOTENT, before, sample, f"{what} changed something")
+    other = next((reply for reply in repeated if not _same(reply, first)), None)
+    problem = f"{what} was answered {other!r}, first {first!r}"
+    fork.expect(Rule.IDEMPOTENT, other is None, sample, problem)
 
 
 def _together(
@@ -199,90 +174,76 @@ def _together(
     fork = harness.fork()
     for kind in kinds:
         replies = fork.send_all([Message(kind, _A, sample)] * REPEATS)
-        alike = len(replies) == REPEATS and all(same_answer(reply, replies[0]) for reply in replies)
+        alike = len(replies) == REPEATS and all(_same(reply, replies[0]) for reply in replies)
         problem = f"{REPEATS} duplicates at the same time were answered {replies!r}"
         fork.expect(Rule.IDEMPOTENT, alike, sample, problem)
         if not replies or replies[0].status is Status.NO:
             break
-    left = differences(one_by_one.state(), fork.state())
-    fork.expect(
-        Rule.IDEMPOTENT,
-        not left,
-        sample,
-        "duplicates at the same time gave another state than single messages",
-        difference=left,
-    )
+    problem = "duplicates at the same time gave another state than single messages"
+    fork.expect_state(Rule.IDEMPOTENT, one_by_one.state(), sample, problem)
 
 
 def empty(harness: ContractHarness, sample: Sample) -> None:
     """Roll back a step that was never prepared, then send its prepare."""
-    fork = harness.fork()
-    before = fork.state()
-    replies = [
-        fork.send(ROLLBACK, _A, sample),
-        fork.send(PREPARE, _A, sample),
-        fork.send(ROLLBACK, _A, sample),
-    ]
-    _expect_no_change(
-        fork,
-        sample,
-        before,
-        replies,
-        [Status.ACK, Status.NO, Status.ACK],
-        "a rollback without a prepare",
-    )
+    fork, kinds = harness.fork(), (ROLLBACK, PREPARE, ROLLBACK)
+    _expect_no_change(fork, sample, fork.state(), kinds, "a rollback without a prepare")
 
 
 def rolled_back_refusal(harness: ContractHarness, sample: Sample) -> None:
     """Roll back a refused step, then send its prepare again."""
-    fork = harness.fork()
+    fork, kinds = harness.fork(), (ROLLBACK, PREPARE)
     before = fork.state()
     if fork.send(PREPARE, _A, sample).status is Status.NO:
-        replies = [fork.send(ROLLBACK, _A, sample), fork.send(PREPARE, _A, sample)]
-        _expect_no_change(
-            fork, sample, before, replies, [Status.ACK, Status.NO], "the rollback of a refused step"
-        )
+        _expect_no_change(fork, sample, before, kinds, "the rollback of a refused step")
 
 
-def _expect_no_change(  # noqa: PLR0917
+def _expect_no_change(
     fork: ContractHarness,
     sample: Sample,
     before: dict[str, bytes],
-    replies: Sequence[Reply],
-    expected: Sequence[Status],
+    kinds: Sequence[Kind],
     what: str,
 ) -> None:
-    answers = [reply.status for reply in replies]
-    names = ", ".join(status.name for status in answers)
-    fork.expect(
-        Rule.EMPTY, answers == expected, sample, f"{what}, and what followed, were answered {names}"
-    )
-    left = differences(before, fork.state())
-    fork.expect(Rule.EMPTY, not left, sample, f"{what} changed something", difference=left)
+    """Send messages of which every prepare must be refused, and every rollback acknowledged."""
+    answers = [fork.send(kind, _A, sample).status.name for kind in kinds]
+    expected = ["NO" if kind is PREPARE else "ACK" for kind in kinds]
+    problem = f"{what}, and what followed, were answered {', '.join(answers)}"
+    fork.expect(Rule.EMPTY, answers == expected, sample, problem)
+    fork.expect_state(Rule.EMPTY, before, sample, f"{what} changed something")
 
 
-def replays(harness: ContractHarness, sample: Sample) -> None:
-    """Send the same messages to two processes with the same state."""
-    for ends in [(PREPARE, COMMIT), (PREPARE, ROLLBACK)] if sample.prepares else [(PERFORM,)]:
-        one, first = harness.fork(), []
-        for kind in ends:
+def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = None) -> None:
+    """Send the same messages to two processes, in the initial state or after an earlier commit."""
+    for kinds in sample.lifecycles if earlier is None else [(PREPARE, COMMIT)]:
+        one, first = _after(harness, earlier), []
+        if one is None:
+            return
+        for kind in kinds:
             reply = one.send(kind, _A, sample)
             first.append((reply, one.state()))
+            if earlier is not None and kind is PREPARE:
+                expect_answer(one, sample, reply)
             if reply.status not in (Status.YES, Status.ACK):
                 break
-        two = harness.fork()
-        for kind, (reply, state) in zip(ends, first, strict=False):
-            again, name = two.send(kind, _A, sample), kind.name.lower()
-            two.expect(
-                Rule.REPLAYS,
-                same_answer(reply, again),
-                sample,
-                f"the same {name} was answered {_describe(reply)}, "
-                f"and by another process {_describe(again)}",
-            )
-            left = differences(state, two.state())
-            problem = f"the same {name} wrote something else in another process"
-            two.expect(Rule.REPLAYS, not left, sample, problem, difference=left)
+        two = _after(harness, earlier)
+        if two is None:
+            return
+        for kind, (reply, state) in zip(kinds, first, strict=False):
+            again, what = two.send(kind, _A, sample), f"the same {kind.name.lower()}"
+            answers = f"{_describe(reply)}, and by another process {_describe(again)}"
+            two.expect(Rule.REPLAYS, _same(reply, again), sample, f"{what} was answered {answers}")
+            problem = f"{what} wrote something else in another process"
+            two.expect_state(Rule.REPLAYS, state, sample, problem)
+
+
+def _after(harness: ContractHarness, earlier: Sample | None) -> ContractHarness | None:
+    """Return a fork in which the earlier request, if any, has committed; None if it is refused."""
+    fork = harness.fork()
+    if earlier is not None:
+        if fork.send(PREPARE, _B, earlier).status is not Status.YES:
+            return None
+        fork.send(COMMIT, _B, earlier)
+    return fork
 
 
 def late_answer(harness: ContractHarness, sample: Sample) -> None:
@@ -294,57 +255,25 @@ def late_answer(harness: ContractHarness, sample: Sample) -> None:
     if not waiting:
         return
     replies += fork.post([Message(ROLLBACK, _A, sample)])
-    replies += fork.answer_late(waiting)
+    replies += fork.answer(waiting)
     if any(reply.status is Status.NOT_YET for reply in replies):
-        # The call outside has no result yet, so the rollback would be repeated.
+        # The external call has no result yet, so the rollback would be retried.
         return
-    left = differences(before, fork.state())
-    fork.expect(
-        Rule.LATE_ANSWER,
-        not left,
-        sample,
-        "an answer after the rollback changed something",
-        difference=left,
-    )
+    problem = "an answer after the rollback changed something"
+    fork.expect_state(Rule.LATE_ANSWER, before, sample, problem)
     answers = sorted((reply.kind.name, reply.status.name) for reply in replies)
     expected = [("PREPARE", "NO"), ("ROLLBACK", "ACK")]
-    fork.expect(
-        Rule.LATE_ANSWER, answers == expected, sample, f"expected {expected}, answered {answers}"
-    )
+    problem = f"expected {expected}, answered {answers}"
+    fork.expect(Rule.LATE_ANSWER, answers == expected, sample, problem)
 
 
-def replays_after(harness: ContractHarness, sample: Sample, other: Sample) -> None:
-    """Run a locking step, twice, on the state that another transaction has committed."""
-    runs = []
-    for _ in range(2):
-        fork = harness.fork()
-        if fork.send(PREPARE, _B, other).status is not Status.YES:
-            return
-        fork.send(COMMIT, _B, other)
-        reply = fork.send(PREPARE, _A, sample)
-        expect_answer(fork, sample, reply)
-        if reply.status is Status.YES:
-            fork.send(COMMIT, _A, sample)
-        runs.append((reply, fork.state()))
-    (first, state), (again, other_state) = runs
-    left = differences(state, other_state)
-    problem = f"the same step was answered {_describe(first)}, and then {_describe(again)}"
-    holds = same_answer(first, again) and not left
-    fork.expect(Rule.REPLAYS, holds, sample, problem, difference=left)
+def _same(one: Reply, other: Reply) -> bool:
+    """Return whether two replies are the same, apart from the text of an error."""
+    return (one.status, one.code, one.result) == (other.status, other.code, other.result)
 
 
 def _describe(reply: Reply) -> str:
     return f"{reply.status.name} {reply.code} {reply.result!r}"
-
-
-SINGLE: Final[tuple[Callable[[ContractHarness, Sample], None], ...]] = (idempotent, replays)
-SINGLE_PREPARED: Final[tuple[Callable[[ContractHarness, Sample], None], ...]] = (
-    restores,
-    empty,
-    rolled_back_refusal,
-    late_answer,
-)
-PAIRED: Final[tuple[Callable[[ContractHarness, Sample, Sample], None], ...]] = (own_share, finishes)
 
 
 def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[bytes]:
@@ -371,39 +300,24 @@ def check_query(
     """Ask a query in the initial state, and while each operation is prepared and after it."""
     for fork in _situations(harness, samples) if requests else ():
         for request in requests:
-            _check_answers(
-                fork, name, request, fork.query(name, request), fork.query(name, request)
-            )
+            sample = Sample(f"query_{name}", False, request)
+            first, again = fork.query(name, request), fork.query(name, request)
+            failed = isinstance(first, DefiniteError) and first.code == ErrorCode.SERVICE_ERROR
+            fork.expect(Rule.QUERIES, not failed, sample, f"it raised: {_shown(first)}")
+            problem = f"it answered {_shown(first)}, then {_shown(again)}, and nothing had changed"
+            fork.expect(Rule.QUERIES, _shown(first) == _shown(again), sample, problem)
 
 
 def _situations(harness: ContractHarness, samples: Sequence[Sample]) -> Iterator[ContractHarness]:
     yield harness.fork()
     for sample in {sample.operation: sample for sample in reversed(samples)}.values():
         fork = harness.fork()
-        fork.send(Kind.PREPARE if sample.prepares else Kind.PERFORM, 1, sample)
+        fork.send(sample.first, _A, sample)
         fork.reopen()
         yield fork
         if sample.prepares:
-            fork.send(Kind.COMMIT, 1, sample)
+            fork.send(COMMIT, _A, sample)
             yield fork
-
-
-def _check_answers(
-    fork: ContractHarness,
-    name: str,
-    request: bytes,
-    first: bytes | DefiniteError,
-    again: bytes | DefiniteError,
-) -> None:
-    sample = Sample(f"query_{name}", False, request)
-    failed = isinstance(first, DefiniteError) and first.code == ErrorCode.SERVICE_ERROR
-    fork.expect(Rule.QUERIES, not failed, sample, f"it raised: {_shown(first)}")
-    fork.expect(
-        Rule.QUERIES,
-        _shown(first) == _shown(again),
-        sample,
-        f"it answered {_shown(first)}, then {_shown(again)}, and nothing had changed",
-    )
 
 
 def _shown(answer: bytes | DefiniteError) -> str:
@@ -421,91 +335,59 @@ def _fields(value: Any) -> Iterator[tuple[str, Any]]:
             yield from _fields(item)
 
 
+@dataclass(slots=True)
 class _Plan:
-    """The plan for one transaction: which messages may come next, and how it ends."""
+    """One transaction of a random case; without an `end`, it stays open."""
 
-    def __init__(self, number: int, sample: Sample, end: Kind | None) -> None:
-        self.number, self.sample, self.end = number, sample, end
-        self.vote: Reply | None = None
-
-    def next(self, rng: random.Random) -> Message:
-        """Return one of the messages that may come now; earlier ones may be repeated."""
-        return Message(rng.choice(self._allowed()), self.number, self.sample)
+    number: int
+    sample: Sample
+    end: Kind | None
+    # Its first definite vote
+    vote: Status | None = None
 
     def last(self) -> Message | None:
-        """Return the message that ends it; None where it stays open."""
-        if self.end is None or (self.end is Kind.COMMIT and not self.yes):
+        """Return the message that ends it, unless that is a commit without a yes vote."""
+        if self.end is None or (self.end is COMMIT and self.vote is not Status.YES):
             return None
         return Message(self.end, self.number, self.sample)
 
-    @property
-    def yes(self) -> bool:
-        """Whether it may be committed."""
-        return self.vote is not None and self.vote.status is Status.YES
-
-    def note(self, reply: Reply) -> None:
-        """Note a reply; the first definite vote counts."""
-        if (
-            reply.kind is Kind.PREPARE
-            and self.vote is None
-            and reply.status in (Status.YES, Status.NO)
-        ):
-            self.vote = reply
-
-    def _allowed(self) -> list[Kind]:
-        if not self.sample.prepares:
-            return [Kind.PERFORM]
-        if self.end is Kind.ROLLBACK:
+    def next(self, rng: random.Random) -> Message:
+        """Return one of the messages that may come now; earlier ones may be repeated."""
+        kinds = [self.sample.first]
+        if self.end is ROLLBACK:
             # A rollback may overtake its prepare.
-            return [Kind.PREPARE, Kind.PREPARE, Kind.ROLLBACK]
-        return (
-            [Kind.PREPARE, Kind.COMMIT] if self.yes and self.end is Kind.COMMIT else [Kind.PREPARE]
-        )
+            kinds += [PREPARE, ROLLBACK]
+        elif self.end is COMMIT and self.vote is Status.YES:
+            kinds.append(COMMIT)
+        return Message(rng.choice(kinds), self.number, self.sample)
 
 
-def run_random_case(
-    harness: ContractHarness, conflicting: ConflictingRequests, verdicts: Verdicts, case: int
-) -> None:
-    """Run one random case and check its result.
-
-    It must be the same as with each message once, and nothing of a rolled back transaction may
-    remain.
-    """
-    rng = random.Random(f"{verdicts.seed}/{case}")
-    verdicts.case = case
+def run_random_case(harness: ContractHarness, conflicting: ConflictingRequests, case: int) -> None:
+    """Check that duplicates change no result, and that rolled back transactions leave nothing."""
+    rng = random.Random(f"{harness.verdicts.seed}/{case}")
+    harness.verdicts.case = case
     plans = {
-        number: _Plan(number, sample, rng.choice(_ENDS) if sample.prepares else Kind.PERFORM)
+        number: _Plan(number, sample, rng.choice(_ENDS) if sample.prepares else PERFORM)
         for number, sample in enumerate(conflicting.drawn(rng, rng.randint(*TRANSACTIONS)), 1)
     }
-    fork = harness.fork()
-    _send_randomly(fork, plans, rng)
-    ran = [(call.part, number_of(call.transaction)) for call, _ in fork.calls]
-    _check_repeats(fork, harness, ran, plans)
-    _check_rollbacks(harness, ran, plans)
-    verdicts.case = None
-
-
-def _send_randomly(fork: ContractHarness, plans: Mapping[int, _Plan], rng: random.Random) -> None:
-    for _ in range(rng.randint(*TURNS)):
-        batch = [
-            rng.choice(list(plans.values())).next(rng) for _ in range(rng.randint(1, BATCH_MAX))
-        ]
-        _note_replies(fork, plans, fork.send_all(batch))
+    fork, every = harness.fork(), list(plans.values())
+    for _ in range(rng.randint(*BATCHES)):
+        batch = [rng.choice(every).next(rng) for _ in range(rng.randint(1, BATCH_MAX))]
+        _send_batch(fork, plans, batch)
         if rng.random() < RESTART_SHARE:
             fork.reopen()
-    _note_replies(
-        fork,
-        plans,
-        fork.send_all([message for plan in plans.values() if (message := plan.last()) is not None]),
-    )
+    _send_batch(fork, plans, [last for one in every if (last := one.last())])
+    ran = [(call.part, number_of(call.transaction)) for call in fork.calls]
+    _check_repeats(fork, harness, ran, plans)
+    _check_rollbacks(harness, ran, plans)
+    harness.verdicts.case = None
 
 
-def _note_replies(
-    fork: ContractHarness, plans: Mapping[int, _Plan], replies: Sequence[Reply]
-) -> None:
-    for reply in replies:
+def _send_batch(fork: ContractHarness, plans: Mapping[int, _Plan], batch: list[Message]) -> None:
+    for reply in fork.send_all(batch):
         plan = plans[number_of(reply.transaction)]
-        plan.note(reply)
+        if plan.vote is None and reply.kind is PREPARE and reply.status in (Status.YES, Status.NO):
+            plan.vote = reply.status
         fork.check_end(plan.sample, reply)
 
 
@@ -519,9 +401,8 @@ def _check_repeats(
     fork.expect(Rule.RETRIES, not twice, sample, f"handlers ran twice for one transaction: {twice}")
     once = harness.fork()
     _replay(once, ran, plans)
-    left = differences(once.state(), fork.state())
     problem = "repeated messages, batches and restarts give another state than each message once"
-    fork.expect(Rule.RETRIES, not left, sample, problem, difference=left)
+    fork.expect_state(Rule.RETRIES, once.state(), sample, problem)
 
 
 def _check_rollbacks(
@@ -555,8 +436,8 @@ def _compare(
     votes = _replay(every, ran, plans)
     others = _replay(rest, [key for key in ran if key[1] not in gone], plans)
     for number, vote in others.items():
-        if number not in votes or not same_answer(vote, votes[number]):
-            # What was held for the others has changed this vote: there is nothing to compare.
+        if number not in votes or not _same(vote, votes[number]):
+            # The holds of the others have changed this vote: there is nothing to compare.
             return every, []
     return every, differences(rest.state(), every.state())
 
@@ -566,7 +447,7 @@ def _replay(
 ) -> dict[int, Reply]:
     votes: dict[int, Reply] = {}
     for part, number in ran:
-        reply = harness.send(_KINDS[part], number, plans[number].sample)
+        reply = harness.send(Kind[part.upper()], number, plans[number].sample)
         if part == "prepare" and reply.status in (Status.YES, Status.NO):
             votes[number] = reply
     return votes
@@ -590,27 +471,19 @@ class ConflictingRequests:
         """Return random samples for one case, many of which conflict with the first."""
         first = rng.choice(self._samples)
         near = [sample for sample in self._samples if self._meet(first, sample)] or self._samples
-        return [
-            first,
-            *(
-                rng.choice(near if rng.random() < CONFLICTING_SHARE else self._samples)
-                for _ in range(count - 1)
-            ),
-        ]
+        drawn = [first]
+        while len(drawn) < count:
+            drawn.append(rng.choice(near if rng.random() < CONFLICTING_SHARE else self._samples))
+        return drawn
 
     def _pairs(self, operation: str, other: str) -> list[tuple[Sample, Sample]]:
-        every = list(product(self._of(operation), self._of(other)))
+        writers = [sample for sample in self._samples if self._keys[sample]]
+        pairs = product(writers, repeat=2)
+        every = [(a, b) for a, b in pairs if (a.operation, b.operation) == (operation, other)]
         meeting = [pair for pair in every if self._meet(*pair)]
         apart = [pair for pair in meeting if pair[0] != pair[1]]
         alike = [pair for pair in meeting if pair[0] == pair[1]]
         return [*apart[:PAIRS_MAX], *alike[:PAIRS_MAX]] or every[:1]
-
-    def _of(self, operation: str) -> Iterator[Sample]:
-        return (
-            sample
-            for sample in self._samples
-            if sample.operation == operation and self._keys[sample]
-        )
 
     def _meet(self, one: Sample, other: Sample) -> bool:
         return not self._keys[one].isdisjoint(self._keys[other])
@@ -618,9 +491,9 @@ class ConflictingRequests:
 
 def _written(fork: ContractHarness, sample: Sample) -> frozenset[str]:
     before = fork.state()
-    first = fork.send(Kind.PREPARE if sample.prepares else Kind.PERFORM, 1, sample)
+    first = fork.send(sample.first, _A, sample)
     written = set(differing(before, fork.state()))
     if first.status is Status.YES:
-        fork.send(Kind.COMMIT, 1, sample)
+        fork.send(COMMIT, _A, sample)
         written.update(differing(before, fork.state()))
     return frozenset(written)

@@ -121,9 +121,8 @@ def _reduced(value: Any, met: dict[int, Any]) -> Any:
 
 
 def _quietly(value: Any) -> Any:
-    with warnings.catch_warnings():
-        # Newer versions of Python warn that iterators will not be picklable.
-        warnings.simplefilter("ignore")
+    # Newer versions of Python warn that iterators will not be picklable.
+    with warnings.catch_warnings(action="ignore"):
         return value.__reduce_ex__(4)
 
 
@@ -139,13 +138,13 @@ def collector_paused() -> Iterator[None]:
 
 
 class NondeterminismCheck:
-    """Runs code and records its nondeterministic calls, each with file and line.
+    """Runs code and records its first nondeterministic call, with file and line.
 
     With `sleeps`, it also records `time.sleep`.
     """
 
     def __init__(self, *, sleeps: bool = False) -> None:
-        self._asked: list[str] = []
+        self._first = ""
         self._sleeps = sleeps
 
     def run(self, code: Callable[[], Any]) -> Any:
@@ -158,20 +157,20 @@ class NondeterminismCheck:
             finally:
                 sys.setprofile(before)
 
-    def take(self) -> list[str]:
-        asked, self._asked = self._asked, []
-        return asked
+    def first_use(self) -> str:
+        """Return the first call since the last time, or ""."""
+        first, self._first = self._first, ""
+        return first
 
     def _note(self, frame: FrameType, event: str, called: Any) -> None:
-        if event != "c_call":
+        if event != "c_call" or self._first:
             return
         is_sleep = self._sleeps and called is time.sleep
         what = "a blocking sleep (time.sleep)" if is_sleep else _source(called, frame)
         if what and not _is_exempt(frame):
             frame = _app_frame(frame)
-            self._asked.append(
-                f"{what} in {PurePath(frame.f_code.co_filename).name}, line {frame.f_lineno}"
-            )
+            file = PurePath(frame.f_code.co_filename).name
+            self._first = f"{what} in {file}, line {frame.f_lineno}"
 
 
 def _app_frame(innermost: FrameType) -> FrameType:
@@ -190,11 +189,8 @@ def _app_frame(innermost: FrameType) -> FrameType:
 
 
 def _source(called: Any, frame: FrameType) -> str:
-    name, module, owner = (
-        called.__name__,
-        getattr(called, "__module__", None),
-        getattr(called, "__self__", None),
-    )
+    name, module = called.__name__, getattr(called, "__module__", None)
+    owner = getattr(called, "__self__", None)
     if (module == "time" and name in _CLOCKS) or (
         name in _DATES and isinstance(owner, type) and issubclass(owner, dt.date)
     ):

@@ -303,7 +303,7 @@ def test_callbacks_of_the_garbage_collector_are_ignored():
     finally:
         gc.callbacks.remove(listens)
         gc.set_threshold(*threshold)
-    assert check_calls.take() == []
+    assert check_calls.first_use() == ""
     assert gc.isenabled()
 
 

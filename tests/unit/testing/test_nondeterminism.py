@@ -51,9 +51,9 @@ class Point:
 def test_nondeterministic_calls_are_detected(code, says):
     check_calls = NondeterminismCheck()
     check_calls.run(code)
-    asked = check_calls.take()
-    assert asked[0].startswith(says)
-    assert check_calls.take() == []
+    asked = check_calls.first_use()
+    assert asked.startswith(says)
+    assert check_calls.first_use() == ""
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_nondeterministic_calls_are_detected(code, says):
 def test_deterministic_calls_are_not_reported(code):
     check_calls = NondeterminismCheck()
     check_calls.run(code)
-    assert check_calls.take() == []
+    assert check_calls.first_use() == ""
 
 
 def test_a_profiler_that_was_there_stays():
