@@ -25,6 +25,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Point
 from raytx.orchestrator.testing.contract.events import bodies_of
 from raytx.orchestrator.testing.contract.report import short
+from raytx.orchestrator.testing.contract.side_effects import collector_paused
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
 from raytx.orchestrator.testing.simulation.scripted_cluster import (
     EVERY_ROLE,
@@ -250,6 +251,7 @@ class Sweep:
             for fault in MESSAGE_FAULTS:
                 yield replace(self._undisturbed, messages=((number, fault),))
 
+    @collector_paused()
     def run(self, trial: Trial) -> TrialResult:
         refusing = [trial.refusing] if trial.refusing else []
         refusals = dict.fromkeys(trial.case.refused, SIMULATED_DECLINE)

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from math import ceil
 from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
 
@@ -63,16 +64,18 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def run(self, callback: Callable[..., Any], *arguments: Any) -> None:
         """Call a function as this process, then everything that becomes ready by it."""
-        self._enter(_Handle(callback, arguments, None))
-
-    def _enter(self, handle: _Handle) -> None:
-        if self.blocks_connections:
-            with connections_blocked:
-                self._run(handle)
-        else:
-            self._run(handle)
+        self._run(_Handle(callback, arguments, None))
 
     def _run(self, handle: _Handle) -> None:
+        if handle.callback is None:
+            return
+        if self.blocks_connections:
+            with connections_blocked:
+                self._run_ready(handle)
+        else:
+            self._run_ready(handle)
+
+    def _run_ready(self, handle: _Handle) -> None:
         before, ready = events._get_running_loop(), self._ready  # noqa: SLF001 - for event loops
         ready.append(handle)
         events._set_running_loop(self)  # noqa: SLF001
@@ -100,11 +103,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self._ready.append(handle)
         return handle
 
-    def call_soon_threadsafe(
-        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.Handle:
-        """Do the same as `call_soon`: there is one thread."""
-        return self.call_soon(callback, *args, context=context)
+    # There is only one thread
+    call_soon_threadsafe = call_soon
 
     def call_later(
         self,
@@ -117,7 +117,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         # Times are sums of floats, so that a whole number of ms may come out as a little more
         delay_ms = max(ceil(delay * 1_000 - 1e-3), int(delay > 0))
         handle.at_s = self.time() + delay
-        self.process.after(delay_ms, lambda: self._due(handle))
+        self.process.after(delay_ms, partial(self._run, handle))
         return handle
 
     def call_at(
@@ -128,10 +128,6 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         return self.call_later(when - self.time(), callback, *args, context=context)
-
-    def _due(self, handle: _Handle) -> None:
-        if handle.callback is not None:
-            self._enter(handle)
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -179,7 +175,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignore what is reported of tasks: those of a killed process never end."""
+        """Ignore reports about tasks: those of a killed process never end."""
 
     async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> NoReturn:
         raise outside_call((host, port))

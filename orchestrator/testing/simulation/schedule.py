@@ -25,6 +25,7 @@ from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.shard import log_append, log_load
+from raytx.orchestrator.testing.contract.side_effects import collector_paused
 from raytx.orchestrator.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.orchestrator.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.orchestrator.testing.simulation.failure_catalogue import Marks
@@ -102,6 +103,8 @@ class Run:
         return hashlib.blake2b(marshal.dumps(self.trace, 2), digest_size=8).digest()
 
 
+# One collection after a schedule costs less than many during it, which find most objects alive
+@collector_paused()
 def run_schedule(
     workload: Workload,
     initial: InitialState,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
@@ -20,8 +19,6 @@ from raytx.orchestrator.testing.simulation.storage import InitialState, empty_jo
 from raytx.orchestrator.testing.simulation.workload import Workload
 from raytx.orchestrator.testing.simulation.world import WALL_MS
 
-# Frequent collections find a schedule's garbage while it is still in the processor's cache.
-GC_THRESHOLDS = (2_000, 20, 1_000)
 _SHRINK_RUNS_MAX = 400
 LINES_MAX = 400
 _ARRIVALS = frozenset(
@@ -151,9 +148,6 @@ def explore(
     """
     explored = Explored()
     began = time.process_time()
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
     for seed in seeds:
         run = simulator.run(seed)
         counts = run.fired and run.worked
@@ -164,9 +158,6 @@ def explore(
         explored.faults += len(run.fired)
         explored.traces.add(run.digest)
         explored.marks.add(run.marks.counts)
-        if simulator.on_disk:
-            # A cluster and its disks are large, and refer to each other.
-            gc.collect(0)
         explored.cpu_s = time.process_time() - began
         if run.violation is not None:
             explored.violation = run
