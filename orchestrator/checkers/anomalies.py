@@ -49,7 +49,6 @@ class Transaction(msgspec.Struct):
     writes: list[Access] = []
     # Transactions that are known to be earlier, by session or commit number
     after: list[str] = []
-    aborted: bool = False
 
 
 class Found(NamedTuple):
@@ -64,20 +63,22 @@ class Found(NamedTuple):
 _WW, _WR, _RW = 0, 1, 2
 _KIND_NAMES = ("ww", "wr", "rw")
 Edges = dict[str, dict[str, Edge]]
+# The earlier and the later transaction, the kind, and the key
+_Dependency = tuple[Transaction, Transaction, int, str]
 
 
 def find_anomalies(transactions: Iterable[Transaction]) -> list[Found]:
-    """Return all wrong reads of a history, and up to ten cycles of dependencies.
+    """Return the intermediate reads of committed transactions, and up to ten dependency cycles.
 
     After Adya's definitions and Elle: every key has an order of versions. The writer of a version
     depends on the writer of the one before (ww), a reader depends on the version's writer (wr), and
     a transaction that overwrites a version depends on its readers (rw). A cycle means that no
-    serial order explains the history. No version builds on an aborted write.
+    serial order explains the history.
     """
     by_name = {one.name: one for one in transactions}
     writers = _writers_by_version(by_name.values())
-    found = list(_wrong_reads(by_name.values(), writers))
-    edges = _edges(by_name, writers)
+    found = list(_intermediate_reads(by_name.values(), writers))
+    edges = _edges(by_name, _dependencies(by_name, writers))
     for _ in range(CYCLES_MAX):
         cycle = _worst_cycle(edges)
         if cycle is None:
@@ -96,7 +97,7 @@ def _writers_by_version(transactions: Iterable[Transaction]) -> dict[str, dict[i
     return writers
 
 
-def _wrong_reads(
+def _intermediate_reads(
     transactions: Iterable[Transaction], writers: Mapping[str, Mapping[int, Transaction]]
 ) -> Iterable[Found]:
     for reader in transactions:
@@ -104,51 +105,40 @@ def _wrong_reads(
             writer = writers.get(key, {}).get(version)
             if writer is None or writer is reader:
                 continue
-            text = f"{reader.name} read version {version} of {key}"
-            if writer.aborted:
-                yield Found(
-                    Anomaly.G1A,
-                    (reader.name, writer.name),
-                    f"{text}, which {writer.name} wrote and rolled back",
+            if version < max(own for name, own in writer.writes if name == key):
+                text = (
+                    f"{reader.name} read version {version} of {key}, which {writer.name} wrote "
+                    "and overwrote itself"
                 )
-            elif version < max(own for name, own in writer.writes if name == key):
-                yield Found(
-                    Anomaly.G1B,
-                    (reader.name, writer.name),
-                    f"{text}, which {writer.name} wrote and overwrote itself",
-                )
+                yield Found(Anomaly.G1B, (reader.name, writer.name), text)
 
 
-def _edges(
+def _edges(names: Iterable[str], dependencies: Iterable[_Dependency]) -> Edges:
+    edges: Edges = {name: {} for name in names}
+    for first, then, kind, key in dependencies:
+        known = edges[first.name].get(then.name)
+        if first is not then and (known is None or kind < known.kind):
+            edges[first.name][then.name] = Edge(kind, key)
+    return edges
+
+
+def _dependencies(
     by_name: Mapping[str, Transaction], writers: Mapping[str, Mapping[int, Transaction]]
-) -> Edges:
-    graph = _Graph(by_name)
+) -> Iterable[_Dependency]:
     readers: defaultdict[Access, list[Transaction]] = defaultdict(list)
     for one in by_name.values():
         for name in one.after:
-            graph.depend(by_name[name], one, _WW, "order")
+            yield by_name[name], one, _WW, "order"
         for access in one.reads:
             readers[access].append(one)
     for key, versions in writers.items():
-        ordered = sorted(version for version, writer in versions.items() if not writer.aborted)
-        for last, version in pairwise([0, *ordered]):
+        for last, version in pairwise([0, *sorted(versions)]):
             if last in versions:
-                graph.depend(versions[last], versions[version], _WW, key)
+                yield versions[last], versions[version], _WW, key
             for reader in readers[Access(key, last)]:
-                graph.depend(reader, versions[version], _RW, key)
+                yield reader, versions[version], _RW, key
             for reader in readers[Access(key, version)]:
-                graph.depend(versions[version], reader, _WR, key)
-    return graph.edges
-
-
-class _Graph:
-    def __init__(self, names: Iterable[str]) -> None:
-        self.edges: Edges = {name: {} for name in names}
-
-    def depend(self, first: Transaction, then: Transaction, kind: int, key: str) -> None:
-        known = self.edges[first.name].get(then.name)
-        if first is not then and (known is None or kind < known.kind):
-            self.edges[first.name][then.name] = Edge(kind, key)
+                yield versions[version], reader, _WR, key
 
 
 def _worst_cycle(edges: Edges) -> list[str] | None:

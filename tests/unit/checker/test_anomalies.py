@@ -17,11 +17,11 @@ from raytx.orchestrator.checkers.anomalies import (
 )
 
 
-def txn(name, reads="", writes="", after="", aborted=False):
+def txn(name, reads="", writes="", after=""):
     def accesses(text):
         return [Access(word[0], int(word[1:])) for word in text.split()]
 
-    return Transaction(name, accesses(reads), accesses(writes), after.split(), aborted)
+    return Transaction(name, accesses(reads), accesses(writes), after.split())
 
 
 def found(*transactions):
@@ -32,7 +32,6 @@ def found(*transactions):
     ("transactions", "anomaly"),
     [
         ([txn("a", writes="x1 y2"), txn("b", writes="x2 y1")], Anomaly.G0),
-        ([txn("a", writes="x1", aborted=True), txn("b", reads="x1")], Anomaly.G1A),
         ([txn("a", writes="x1 x2"), txn("b", reads="x1", after="a")], Anomaly.G1B),
         ([txn("a", reads="y1", writes="x1"), txn("b", reads="x1", writes="y1")], Anomaly.G1C),
         (
@@ -57,7 +56,6 @@ def test_an_anomaly_is_found_and_named(transactions, anomaly):
             txn("c", reads="x2"),
         ],
         [txn("a", writes="x1 y1"), txn("b", reads="x1 y1"), txn("c", reads="x0 y0")],
-        [txn("a", writes="x1", aborted=True), txn("b", reads="x0", writes="x2")],
         [txn("a", writes="x1 x2"), txn("b", reads="x2")],
         # concurrent: any order explains it
         [txn("a", writes="x1"), txn("b", writes="y1"), txn("r", reads="x1 y0")],
