@@ -31,11 +31,11 @@ class PostgresServer:
     Args:
         scratch: parent of its temporary directory; "" for the system's.
         empty: whether it has no data and does not run until `copy` or `follow`.
-        settings: those of the server that differ from its defaults.
+        settings: server settings that differ from the defaults.
 
     Attributes:
-        directory: has its socket, its log and its data.
-        url: of its database.
+        directory: contains its socket, its log and its data.
+        url: the URL of its database.
 
     Raises:
         DefiniteError: E_CONFIG, PostgreSQL is not installed, or one of its programs failed.
@@ -90,7 +90,7 @@ class PostgresServer:
         self._run("pg_ctl", "-l", self.directory / "log", "-t", START_S_MAX, "-w", "start")
 
     def stop(self) -> None:
-        """End it without a checkpoint, as a crash does."""
+        """Stop it without a checkpoint, as a crash does."""
         running = self._data / "postmaster.pid"
         if running.exists():
             self._run("pg_ctl", "-m", "immediate", "-W", "stop")
@@ -119,7 +119,7 @@ class PostgresServer:
             primary.wait_for("SELECT bool_or(sync_state = 'sync') FROM pg_stat_replication")
 
     def catch_up(self, primary: PostgresServer) -> None:
-        """Wait until this standby has all that its primary has committed so far."""
+        """Wait until this standby has replayed all commits of its primary."""
         position = primary.sql("SELECT pg_current_wal_flush_lsn()::text")
         self.wait_for(f"SELECT pg_last_wal_replay_lsn() >= '{position}'")
 

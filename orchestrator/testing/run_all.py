@@ -125,7 +125,7 @@ def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
     """Return the app, its import path, and the names of the sagas to test.
 
     Raises:
-        DefiniteError: E_CONFIG, naming what was not found.
+        DefiniteError: E_CONFIG, naming the missing module or attribute.
     """
     module_name, _, attribute = plan.target.partition(":")
     try:
@@ -158,7 +158,7 @@ def run_all(plan: Plan, progress: Progress = lambda _saga, _line: None) -> Resul
     Raises:
         DefiniteError: E_CONFIG, E_SAGA_DEFINITION; E_SERVICE_ERROR where code of the app raised
             outside of any handler, for example in an audit, or made a real external call.
-            The message ends with the tracebacks of what the app's code has raised.
+            The message ends with the tracebacks of the app's exceptions.
     """
     with _app_errors_reported(plan) as tracebacks:
         return _run_all(plan, progress, Results(tracebacks=tracebacks))
@@ -170,7 +170,7 @@ def _with_headings(tracebacks: Tracebacks) -> list[str]:
 
 @contextmanager
 def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
-    """Collect what the app's code raises in this process, and add it to an error that ends it."""
+    """Collect the app's exceptions in this process, and add them to an error that ends the run."""
     with tracebacks_collected() as tracebacks:
         try:
             yield tracebacks
@@ -336,7 +336,7 @@ def _app_with(module: Any, saga: Saga) -> str:
 
 
 def render(plan: Plan, done: Results) -> RenderableType:
-    """Render a table, every violation with its trace, and last what the app's code has raised."""
+    """Render a table, every violation with its trace, and last the app's exceptions."""
     table = Table(
         "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
     )

@@ -84,17 +84,17 @@ def check_app(
     requests of its fallbacks are checked too.
 
     Args:
-        app: services, sagas with `example`, `opening`.
-        services: names of the services to check; empty = all.
+        app: the app to check; its sagas need an `example`.
+        services: the names of the services to check; by default, all.
         examples: how many examples of each saga to run.
-        seed: of the random cases.
-        cases: number of random cases for each service.
-        case: run only this random case.
-        ignore_keys: prefixes of keys of the state that may differ, such as statistics.
-        ignore_attributes: names of attributes of a service that may change, such as connections.
+        seed: the seed of the random cases.
+        cases: the number of random cases for each service.
+        case: the number of a single random case to run instead.
+        ignore_keys: the prefixes of state keys that may differ, such as statistics.
+        ignore_attributes: the names of service attributes that may change, such as connections.
         database: the scratch database of an app with a `SqlService`; `raytx test` passes it.
-        flows: names of the flows to report on; None = all that have an example and use one of the
-            services.
+        flows: the names of the flows to report on; by default, all that have an example and use
+            one of the services.
 
     Returns:
         A report for each service, then one for each flow.
@@ -137,20 +137,20 @@ def check_service(
     ignore_keys: Collection[str] = (),
     ignore_attributes: Collection[str] = (),
 ) -> ContractReport:
-    """Check one service on sample requests; `check_app` describes the other arguments.
+    """Check one service on sample requests.
 
     Args:
-        service: the service.
-        requests: sample requests by operation: plain data or models. Give at least one that is
-            accepted for each operation and, where there are any, some that are refused or put off.
-            Those of a query stand under `query_x`; without any, it is asked with values that the
-            others have in fields of the same names.
-        opening: (operation, request) to prepare and commit, or to perform, before each check.
-        seed: of the random cases.
-        cases: number of random cases.
-        case: run only this random case.
-        ignore_keys: prefixes of keys of the state that may differ.
-        ignore_attributes: names of attributes that may change.
+        service: the service to check.
+        requests: sample requests by operation, as plain data or models. Give at least one that is
+            accepted for each operation and, if possible, some that are refused or deferred. List
+            those of a query under `query_x`; by default, a query gets the values that the other
+            requests have in fields of the same names.
+        opening: pairs of an operation and a request, which are committed before each check.
+        seed: the seed of the random cases.
+        cases: the number of random cases.
+        case: the number of a single random case to run instead.
+        ignore_keys: the prefixes of state keys that may differ.
+        ignore_attributes: the names of service attributes that may change.
 
     Raises:
         ValueError: an operation is unknown, or the opening is refused.
@@ -350,7 +350,7 @@ class _CleanRun:
         expect_answer(self._harnesses[step.service], sample, reply)
         if reply.status is Status.YES:
             return StepAnswer(step.name, reply.result)
-        # A step that is put off or fails would be retried until its timeout
+        # A step that is deferred or fails would be retried until its timeout
         code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
         return StepAnswer(step.name, b"", code, reply.message)
 

@@ -26,7 +26,7 @@ class Rule(Enum):
     RETRIES = "retries, batches and restarts have the same result as each message once"
     EMPTY = "a rollback without a prepare, and the prepare that comes after it, change nothing"
     REPLAYS = "the same request on the same state has the same reply and the same writes"
-    NO_LEAK = "a request that is refused, put off or fails changes nothing"
+    NO_LEAK = "a request that is refused, deferred or fails changes nothing"
     KEEPS_NOTHING = "handlers keep nothing outside the state"
     READ_ONLY = "handlers do not change requests and results"
     CODEC = "requests and results are the same after encoding and decoding"
@@ -41,14 +41,14 @@ class Finding:
     """A rule that a service or flow breaks.
 
     Attributes:
-        rule: the rule.
+        rule: the broken rule.
         operation: the operation or flow that breaks it.
-        told: what happened, for a person.
+        told: a description of the problem.
         request: the sample request, as plain data.
-        difference: keys of the state that differ, with expected and found value.
-        sent: all messages up to then.
-        replay: arguments that repeat the case.
-        times: how often the operation broke the rule; the first time is described.
+        difference: the state keys that differ, each with its expected and actual value.
+        sent: all messages up to the problem.
+        replay: the arguments that reproduce the case.
+        times: how often the operation broke the rule; the other fields describe the first time.
     """
 
     rule: Rule
@@ -75,13 +75,13 @@ class ContractReport:
     """The result of the check of one service or flow.
 
     Attributes:
-        service: its name.
-        seed: of the random cases.
-        cases: number of random cases; for a flow, of the paths through its function.
+        service: the name of the service or flow.
+        seed: the seed of the random cases.
+        cases: the number of random cases, or of the paths through a flow's function.
         checks: how often each rule was checked.
         answers: how often each operation answered sample requests with yes, no, not_yet or error.
-        findings: broken rules, at most one for each rule and operation.
-        notes: what could not be checked, and how to change that.
+        findings: the broken rules, at most one for each rule and operation.
+        notes: the parts that could not be checked, each with a remedy.
         is_flow: whether `service` names a flow.
     """
 

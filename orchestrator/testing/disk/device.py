@@ -124,13 +124,13 @@ class Device:
         """Make operations fail.
 
         Args:
-            operation: which ones.
-            error: an errno.
-            path: only for files whose path ends with this.
-            after: so many of them succeed first.
-            times: so many then fail.
+            operation: the kind of operation that fails.
+            error: the errno with which it fails.
+            path: only files whose path ends with this are affected.
+            after: how many operations succeed first.
+            times: how many then fail.
             applied: whether the disk carries them out all the same; None = random. After a failed
-                sync, what was not applied is not written by a later sync either.
+                sync, a later sync does not write the remaining pages either.
         """
         self._faults.setdefault(operation, []).append(_Fault(error, path, after, times, applied))
 

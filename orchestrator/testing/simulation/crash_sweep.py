@@ -66,20 +66,16 @@ class Delivery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """The input of a run, and what services and senders do, apart from faults.
-
-    Attributes:
-        example: the number of the sample input.
-        refused: steps that their services refuse.
-        deliveries: events that do not come on time with their first sample body.
-        rival: whether the next example is submitted at the same time, to compete for locks.
-        cancelled: a step during whose prepare the caller cancels.
-    """
+    """The input of a run, and the behaviour of services and senders, apart from faults."""
 
     example: int = 0
+    # Steps that their services refuse
     refused: tuple[str, ...] = ()
+    # Events that do not come on time with their first sample body
     deliveries: tuple[Delivery, ...] = ()
+    # Whether the next example is submitted at the same time, to compete for locks
     rival: bool = False
+    # A step during whose prepare the caller cancels
     cancelled: str = ""
 
     def described(self) -> list[str]:
@@ -154,7 +150,7 @@ class TrialResult:
     Attributes:
         trial: its faults.
         points: names of all points that were passed, in order.
-        messages: how many were sent.
+        messages: the number of messages sent.
         outcome: status and code that the caller got.
         trace: (simulated ms, what, who), in order.
         violation: guarantee and text; None where all guarantees held.
@@ -179,9 +175,9 @@ class SweepReport:
     """The results of a crash sweep.
 
     Attributes:
-        trials: how many, by kind.
+        trials: the number of runs of each kind.
         outcomes: how often callers got each outcome.
-        violation: the first trial that broke a guarantee; None where all held.
+        violation: the first run that broke a guarantee, or None if all held.
         marks: how often each row of the failure catalogue occurred.
     """
 
@@ -192,14 +188,9 @@ class SweepReport:
 
 
 class Sweep:
-    """Sweeps one case of a saga.
+    """Sweeps one case of a saga, in which the service `refusing`, if any, refuses to prepare.
 
-    Args:
-        workload: the saga.
-        initial: the state to begin with.
-        refusing: a service that refuses to prepare, so that the transaction aborts; "" = none.
-        case: by default, the first sample input with every event on time.
-        since: skip the points and messages before this step or wait: another sweep has them.
+    Points and messages before the step or wait `since` are skipped: another sweep covers them.
     """
 
     def __init__(
@@ -230,11 +221,7 @@ class Sweep:
             yield replace(self._undisturbed, restart=(EVERY_ROLE, number), power=True)
 
     def pairs(self, count_max: int | None = None) -> Iterator[Trial]:
-        """Yield pairs: after each single crash, a second one at each point that then follows.
-
-        Args:
-            count_max: about so many, evenly spread; None = all.
-        """
+        """Yield each single crash with a second one at each later point, or an even sample."""
         side = None if count_max is None else isqrt(count_max)
         for first in _spread(list(self.singles()), side):
             points = self.run(first).points
@@ -246,7 +233,7 @@ class Sweep:
             yield from _spread(seconds, side)
 
     def messages(self) -> Iterator[Trial]:
-        """Yield each fault of each message: lost, repeated, overtaken, later than every timeout."""
+        """Yield each fault of each message: lost, doubled, overtaken, later than every timeout."""
         for number in range(self._skipped_messages + 1, self.base.messages + 1):
             for fault in MESSAGE_FAULTS:
                 yield replace(self._undisturbed, messages=((number, fault),))
@@ -385,10 +372,10 @@ def sweep(
     body. It is also cancelled at the end of each path, and crashes at each stage and wake.
 
     Args:
-        workload: the saga.
+        workload: the saga or flow to test.
         books: the state to begin with: `Simulator(workload).books`.
-        pairs_max: about so many pairs for each outcome, evenly spread; None = all of them.
-        refusing: services that refuse, one after the other; None = every one that prepares.
+        pairs_max: roughly how many pairs of crashes to try for each outcome; None tries all.
+        refusing: the services that refuse, one at a time; by default, all that prepare a step.
         progress: called after each run with faults, with the number of runs so far, the number
             of the current case (from 1), and the number of cases.
 
@@ -508,7 +495,7 @@ def _count(report: SweepReport, kind: str, result: TrialResult) -> bool:
 
 
 def _spread(trials: Sequence[Trial], count_max: int | None) -> Sequence[Trial]:
-    """Return at most so many of them, evenly spread."""
+    """Return an even sample of at most `count_max` trials."""
     if count_max is None or len(trials) <= count_max:
         return trials
     return [trials[number * len(trials) // count_max] for number in range(count_max)]

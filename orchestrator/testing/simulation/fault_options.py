@@ -18,56 +18,56 @@ class Options:
     Times are in ms of the simulated clock; probabilities are between 0 and 1.
 
     Attributes:
-        shards: number of orchestrators.
-        transactions: how many are submitted.
-        spread_ms: within which time.
-        phase_ms: how long faults may happen.
-        deadline_ms: of each transaction; 0 = its saga's.
-        in_doubt_after_ms: when participants ask about steps that are prepared but undecided.
+        shards: the number of shards.
+        transactions: the number of transactions that are submitted.
+        spread_ms: the period within which they are submitted.
+        phase_ms: the period during which faults may happen.
+        deadline_ms: the deadline of each transaction; 0 uses the saga's own.
+        in_doubt_after_ms: how long a service waits before it asks about a prepared step.
         retention_ms: how long ended transactions are kept.
-        repeat: probability that several callers submit a transaction at once.
-        other_payload: probability that one of them sends another input under the same key.
-        cancel: probability that a transaction is cancelled by its key.
-        lose: probability that a message is lost.
-        double: probability that a message arrives twice.
-        delay_ms: a message takes from 1 ms to so long.
-        late: probability that a message takes `late_ms` instead.
-        late_ms: see `late`.
-        crash: probability of a crash at every point where a process may crash.
-        power: probability that power fails with a crash, so that unsynced data is lost.
-        disk_error: probability that the sync of a commit fails, with unknown result.
-        disk_full_ms: for how long one role's disk is full.
-        slow_disk_ms: a commit takes up to so long.
-        decline: probability that a service refuses.
-        transient: probability that a service fails for the moment.
-        hang: probability that an external call takes effect but is never answered.
-        kills: how many processes are killed.
-        freezes: how many processes are stopped for a while.
+        repeat: the probability that several callers submit the same key.
+        other_payload: the probability that such a caller sends a different input.
+        cancel: the probability that a transaction is cancelled by its key.
+        lose: the probability that a message is lost.
+        double: the probability that a message arrives twice.
+        delay_ms: the longest delay of an ordinary message.
+        late: the probability that a message is late.
+        late_ms: the delay of a late message.
+        crash: the probability of a crash at each point where a process may crash.
+        power: the probability that a crash is a power loss, which drops unsynced data.
+        disk_error: the probability that a commit fails with an unknown result.
+        disk_full_ms: how long the disk of one role is full.
+        slow_disk_ms: the longest time that a commit takes.
+        decline: the probability that a service refuses a step.
+        transient: the probability that a handler fails temporarily.
+        hang: the probability that an external call hangs, or is late, lost or duplicated.
+        kills: the number of processes that are killed.
+        freezes: the number of processes that are stopped for a while.
         zombies: how often a successor starts while the old process is still alive.
-        cuts: how many connections are cut for a while, in one direction or both.
-        deployments: how often everything is killed at once.
+        cuts: the number of connections that are cut for a while, in one direction or both.
+        deployments: how often all processes are killed at once.
         driver_dies: whether the process of the callers is killed.
-        clock_jump_ms: by how much the wall clock jumps, in either direction.
-        reshard: whether the number of shards changes when everything was killed.
-        acts: number of operator actions at random times: retry, cancel, resolve, pause.
-        resolve: probability that an operator resolves a step that was parked.
-        breaker_failures: transactions that fail until a service's circuit breaker opens; 0 = none.
-        attempts_max: every step is given up or parked after so many attempts; 0 = as its saga says.
-        open_max: open transactions that a shard admits.
+        clock_jump_ms: how far the wall clock jumps, forward or backward.
+        reshard: whether the number of shards changes when all processes restart.
+        acts: the number of operator actions at random times: retry, cancel, resolve, pause.
+        resolve: the probability that an operator resolves a parked step.
+        breaker_failures: the failures that open a service's circuit breaker; 0 disables it.
+        attempts_max: the attempts after which a step fails or is parked; 0 uses its own policy.
+        open_max: the number of open transactions that a shard admits.
         wait_ms: how long a submit waits in the client while its shard is full.
-        lookup: probability that callers ask for the outcome of a transaction by its key.
-        reloads: how often the deployment is drained and restarted while its client lives on.
-        calm: transactions that run after all faults have ended; they must need no retry or timeout.
+        lookup: the probability that callers look up a transaction by its key.
+        reloads: how often the deployment is drained and restarted while its client keeps running.
+        calm: the number of transactions that run after all faults; none may need a retry.
         apply_wait_ms: how long an outcome waits for the services to apply it.
         first_example: the number of the first transaction's sample input.
-        mix: probability that a transaction is of any of the app's sagas, not the one under test.
-        snapshots: how many are taken at random times; one more follows each commit.
-        followers: transactions that are submitted as soon as another one's COMMIT is stored.
+        mix: the probability that a transaction runs any of the app's sagas, not the tested one.
+        snapshots: the number of snapshots at random times; one more follows each commit.
+        followers: the number of transactions that are submitted right after another's commit.
         small_limits: whether batches, pages, caches and undo logs hold only one or two entries.
-        signal: probability that somebody reacts to a flow's wait, with events or a cancel.
-        skips: how often the wall clock skips to the next timeout of a flow while faults happen.
-        linger_ms: how long flows sleep before the clock skips to their timeouts after the faults.
-        bad_release: "changed" or "missing": for a while, the flows' code is another, or gone.
+        signal: the probability that a waiting flow gets an event or is cancelled.
+        skips: how often the wall clock skips to the next timeout of a flow during the faults.
+        linger_ms: how long flows sleep after the faults before the clock skips to their timeouts.
+        bad_release: "changed" or "missing" deploys changed or no code for the flows for a while.
     """
 
     shards: int = 1

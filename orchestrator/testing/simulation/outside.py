@@ -123,10 +123,10 @@ class Outside:
         self._by_hand: set[Effect] = set()
 
     def did(self, service: str, command: Command, key: str) -> str:
-        """Do at a provider what an `async def` handler asks for; return what is wrong, or "".
+        """Apply the request of an `async def` handler at its provider; return any problem.
 
-        The provider does not remember what was undone: an authorization that comes after its void
-        holds the money.
+        The provider does not remember voids: an authorization that comes after its void holds the
+        money.
         """
         effect = Effect(service, command.transaction, command.step)
         if key in self._keys:
@@ -143,11 +143,11 @@ class Outside:
         return ""
 
     def resolved(self, service: str, command: Command) -> None:
-        """An operator has done by hand what this commit or rollback asks for."""
+        """Note that an operator has carried out this commit or rollback by hand."""
         self._by_hand.add(Effect(service, command.transaction, command.step))
 
     def called(self, service: str, command: Command) -> str:
-        """Record a call; return what is wrong with it, or ""."""
+        """Record an external call; return its problem, or ""."""
         if command.kind is not Kind.PREPARE:
             # A step after the commit is never undone.
             return ""

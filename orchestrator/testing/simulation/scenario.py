@@ -108,10 +108,10 @@ class Scenario:
         Args:
             saga: a `Flow` or `Saga` of the app, or its name.
             data: the input, as a model or plain data.
-            key: the idempotency key; "" = one of its own.
-            deadline_ms: 0 = the saga's.
-            cancelled_ms: cancel it by its key so many simulated ms after the submit.
-            after: submit it this long after the scenario begins.
+            key: the idempotency key; by default, a new one.
+            deadline_ms: the transaction's deadline; 0 uses the saga's own.
+            cancelled_ms: if given, cancel the transaction this many simulated ms after the submit.
+            after: the time from the start of the scenario to the submit.
 
         Raises:
             DefiniteError: E_UNKNOWN_SAGA or E_INVALID_INPUT.
@@ -145,11 +145,11 @@ class Scenario:
 
         Args:
             event: one of the flow's `events`, or its name.
-            body: as a model or plain data.
-            key: of the transaction; "" = the one that was submitted last.
-            item: as given to `tx.wait`.
-            after: send it this long after the wait begins, which may be after its timeout.
-            early: do not wait for the flow: count `after` from the start of the transaction.
+            body: the event's body, as a model or plain data.
+            key: the key of the transaction; by default, the one that was submitted last.
+            item: the item that the flow passes to `tx.wait`.
+            after: the time from the start of the wait to the event; it may exceed the timeout.
+            early: whether to count `after` from the start of the transaction instead.
 
         Raises:
             DefiniteError: E_UNKNOWN_EVENT or E_INVALID_INPUT.
@@ -179,8 +179,8 @@ class Scenario:
             role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
             when: one of `POINTS`. "at a stage" and "at a wake" are the moments when the log has
                 stored a flow's next compensating steps or wait, or the end of a wait.
-            nth: counted from 1, among the points that match.
-            what: only points of this message ("commands", "replies", "append", ...); "" = any.
+            nth: which of the matching points to crash at, counted from 1.
+            what: if given, only points of this message match: "commands", "replies", "append", ...
             power: whether power fails too, so that unsynced data is lost.
 
         Raises:
@@ -197,10 +197,10 @@ class Scenario:
         Args:
             fault: "lose", "double", "swap" (later ones overtake it) or "late" (later than every
                 timeout).
-            method: "exchange", "commands", "replies", "append", "answer", "outcomes", "take",
-                "load", "owner", "inquire".
-            to: the role it is sent to; "" = any.
-            nth: counted from 1.
+            method: the kind of message: "exchange", "commands", "replies", "append", "answer",
+                "outcomes", "take", "load", "owner", "inquire".
+            to: if given, only messages to this role match.
+            nth: which of the matching messages has the fault, counted from 1.
 
         Raises:
             DefiniteError: E_INVALID_INPUT: there is no such fault.
@@ -215,12 +215,12 @@ class Scenario:
         """Add a fault of the n-th request that `async def` handlers send to their provider.
 
         Args:
-            service: its name.
+            service: the name of the service.
             fault: "late" (done after `after_ms`, and never answered), "twice" (done again after
                 `after_ms`), "never" (not done, not answered) or "lost" (done, not answered).
-            nth: counted from 1.
-            after_ms: see `fault`; a request arrives at most the service's `call_ms_max` after it
-                was sent.
+            nth: which request has the fault, counted from 1.
+            after_ms: the delay of a late or duplicated request. A real request arrives at most the
+                service's `call_ms_max` after it was sent.
 
         Raises:
             DefiniteError: E_INVALID_INPUT: there is no such service or fault.
@@ -243,8 +243,8 @@ class Scenario:
         """Have the service of one step refuse it, without running its handler.
 
         Args:
-            step: its name. A flow's steps are named after their operation: "book", "book.2".
-            code: of the refusal.
+            step: the step's name. A flow names its steps after their operation: "book", "book.2".
+            code: the code of the refusal.
 
         Raises:
             ValueError: the code is not one that `Refused` takes.
@@ -255,8 +255,8 @@ class Scenario:
         """Run it until everything has ended, and check every guarantee.
 
         Raises:
-            AssertionError: a guarantee was broken, or a fault of the scenario never happened; with
-                the trace. If a flow or a request builder has failed, its error comes first.
+            AssertionError: a guarantee was broken, or a fault of the scenario never happened. The
+                message has the errors of flows and request builders first, and then the trace.
         """
         faults: list[Fault] = [*self.crashes, *self.message_faults, *self.provider_faults]
         cluster = ScriptedCluster(
@@ -288,13 +288,13 @@ class Scenario:
 
         Args:
             status: "COMMITTED", "ABORTED" or "REJECTED".
-            code: why it aborted, where that matters.
-            states: by step: "COMMITTED", "ROLLED_BACK", "REFUSED", "DONE", or "" where the step has
-                no row. A refused locking step is "ROLLED_BACK". Give a numbered step of a flow as
-                `**{"book.2": "COMMITTED"}`.
+            code: if given, the code with which it must have aborted.
+            states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
+                "DONE", or "" if it has no row. A refused locking step is "ROLLED_BACK". Give a
+                numbered step of a flow as `**{"book.2": "COMMITTED"}`.
 
         Raises:
-            AssertionError: the outcome is another one; with the trace.
+            AssertionError: the outcome differs. The message includes the trace.
         """
         ended = self.run()
         ended.expect(self.submissions[0].key, status, code, **states)
@@ -338,7 +338,7 @@ class Ended:
         """Check the outcome of any of its transactions; see `Scenario.expect`.
 
         Raises:
-            AssertionError: the outcome is another one; with the trace.
+            AssertionError: the outcome differs. The message includes the trace.
         """
         outcome = self._outcomes[key]
         found = {step: self.state(key, step) for step in states}
@@ -370,7 +370,7 @@ class Ended:
         return {result.step: decode_plain(result.result) for result in self._outcome(key).results}
 
     def value(self, key: str = "") -> Any:
-        """Return what a flow's function has returned, as its annotated type; None for a `Saga`.
+        """Return the value of a flow's function, as its annotated type; None for a `Saga`.
 
         Raises:
             AssertionError: the transaction has not committed.
@@ -400,8 +400,8 @@ def given(app: App, *, shards: int = 1) -> Scenario:
     """Begin a scenario: a deployment of the app after its opening transactions.
 
     Args:
-        app: services and sagas.
-        shards: number of orchestrators.
+        app: the app to deploy.
+        shards: the number of shards.
     """
     return Scenario(app, shards=shards)
 

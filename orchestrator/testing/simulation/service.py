@@ -35,10 +35,10 @@ from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.process import Message, Network, SimulatedProcess
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 
-# How long a service waits for the answers to its questions about prepared steps
+# How long a service waits for the answers to its inquiries about prepared steps
 INQUIRE_MS_MAX = 2_000
-# A sender hears of its message within this time after each thing that takes long: the batch before,
-# the message's own, an external call, and the batch after that
+# A sender gets a reply within this time of each slow stage: the previous batch, the command's own
+# batch, an external call, and the batch after that
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
 # One is needed; a shard that is still recovering answers the others with nothing

@@ -55,7 +55,7 @@ class Simulator:
             faults.
         on_disk: whether to use the real databases on simulated disks: slower, but with more kinds
             of disk faults.
-        empty: new stores of another engine, to use instead.
+        empty: empty stores of another engine, to use instead of the built-in ones.
 
     Attributes:
         books: the state that every schedule begins with.
@@ -102,12 +102,15 @@ class Explored:
     """The results of a series of schedules.
 
     Attributes:
-        schedules: how many count: a service worked for a transaction, and a fault happened.
-        idle: how many do not count.
-        traces: digests of the different traces.
-        violation: the first failing run; None where all guarantees held.
+        schedules: the number of schedules in which a service did work and a fault happened.
+        idle: the number of other schedules, which do not count.
+        committed: how many callers got the outcome COMMITTED.
+        aborted: how many callers got the outcome ABORTED.
+        faults: the number of faults that happened.
+        traces: the digests of the distinct traces.
+        violation: the first failing run, or None if all guarantees held.
         marks: how often each row of the failure catalogue occurred.
-        cpu_s: seconds of processor time.
+        cpu_s: the CPU time used, in seconds.
     """
 
     schedules: int = 0
@@ -142,9 +145,9 @@ def explore(
     """Run schedules until one fails, the seeds are used up, or `until` returns True.
 
     Args:
-        simulator: of the workload.
-        seeds: one for each schedule.
-        until: called after every schedule.
+        simulator: the simulator of the workload to test.
+        seeds: the seeds to run, one for each schedule.
+        until: a function that gets the results so far after every schedule.
     """
     explored = Explored()
     began = time.process_time()
@@ -207,8 +210,8 @@ def tell(trace: Sequence[tuple[int, str, str]], lines_max: int = LINES_MAX) -> s
     """Format the last lines of a trace.
 
     Args:
-        trace: (simulated ms, what, who), in order.
-        lines_max: at most so many lines; the number of omitted ones comes first.
+        trace: the events in order, each as (simulated ms, what, who).
+        lines_max: the most lines to show; the number of omitted lines comes first.
     """
     lines = [f"{at_ms:>8} ms  {_line(what, who)}" for at_ms, what, who in trace[-lines_max:]]
     omitted = len(trace) - len(lines)

@@ -71,10 +71,8 @@ class EventSender:
         cluster, rng = self._cluster, self._cluster.rng
         if not rng.hits("event", cluster.options.signal):
             return
-        reaction, soon_ms = (
-            rng.pick("reaction", _REACTIONS),
-            rng.pick("event after", (0, 3, 200, 2_500)),
-        )
+        reaction = rng.pick("reaction", _REACTIONS)
+        soon_ms = rng.pick("event after", (0, 3, 200, 2_500))
         left_ms = wait.until_ms - cluster.wall_ms
         if reaction == "cancel":
             key = self._flows[txn][0].key

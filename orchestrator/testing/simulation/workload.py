@@ -68,8 +68,8 @@ class Workload:
     """A saga of an app, with inputs to test it on.
 
     Args:
-        app: services and sagas.
-        saga: name of the saga under test; its `example` makes the inputs.
+        app: the app that has the saga.
+        saga: the name of the saga under test; its `example` makes the inputs.
 
     Raises:
         DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION where it has no example, or one that does
@@ -107,7 +107,7 @@ class Workload:
 
 @lru_cache(maxsize=64)
 def with_few_attempts(app: App, attempts_max: int) -> App:
-    """Return the app with every step given up or parked after so many attempts; 0 = unchanged."""
+    """Return the app with a limit on the attempts of every step; 0 leaves it unchanged."""
 
     def limited(saga: Saga, step: Step) -> Step:
         step = replace(step, prepare_retry=replace(step.prepare_retry, attempts_max=attempts_max))
