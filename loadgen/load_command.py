@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
 from rich.console import Console
+from typer import Option
 
+from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
 from raytx.loadgen.tables.numbers import MARKS, DecimalMark
@@ -41,9 +43,6 @@ BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 TABLES = "Format of --trace and --arrivals, where it cannot be detected"
-Serializable = Annotated[
-    bool, typer.Option("--serializable", help="Run the shop on serializable services.")
-]
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 
 
@@ -59,143 +58,127 @@ class LoadCommand:
     context: typer.Context
     workload: Annotated[
         str,
-        typer.Option(
-            metavar="NAME", help="retail, uniform, hot, bank, append, or your own MODULE:SAGA."
-        ),
+        Option(metavar="NAME", help="retail, uniform, hot, bank, append, or your own MODULE:SAGA."),
     ] = "retail"
     serializable: Serializable = False
-    flow: Annotated[
-        bool, typer.Option("--flow", help="Run the orders as a Flow instead of a Saga.")
-    ] = False
+    flow: Annotated[bool, Option("--flow", help="Run the orders as a Flow instead of a Saga.")] = (
+        False
+    )
     orders: Annotated[
         int | None,
-        typer.Option(
-            min=1, help="Number of orders; default: the whole trace, else 10,000 generated."
-        ),
+        Option(min=1, help="Number of orders; default: the whole trace, else 10,000 generated."),
     ] = None
     concurrency: Annotated[
-        int, typer.Option(min=1, max=100_000, help="Orders in flight in a closed loop.")
+        int, Option(min=1, max=100_000, help="Orders in flight in a closed loop.")
     ] = 256
     rate: Annotated[
         float | None,
-        typer.Option(
-            metavar="R", help="Open loop: R orders a second; refused ones are not retried."
-        ),
+        Option(metavar="R", help="Open loop: R orders a second; refused ones are not retried."),
     ] = None
     duration: Annotated[
-        float | None, typer.Option(metavar="S", help="Place orders for S seconds; with --rate: 10.")
+        float | None, Option(metavar="S", help="Place orders for S seconds; with --rate: 10.")
     ] = None
     warm_up: Annotated[
         float | None,
-        typer.Option(
-            metavar="S", help="Unmeasured seconds before --duration; with --find-capacity: 1."
-        ),
+        Option(metavar="S", help="Unmeasured seconds before --duration; with --find-capacity: 1."),
     ] = None
     arrivals: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Open loop: arrival times from a table.")
+        Path | None, Option(metavar="FILE", help="Open loop: arrival times from a table.")
     ] = None
     processes: Annotated[
-        int, typer.Option(min=1, max=26, help="Number of processes that place orders.")
+        int, Option(min=1, max=26, help="Number of processes that place orders.")
     ] = 1
     find_capacity: Annotated[
-        bool,
-        typer.Option("--find-capacity", help="Find the highest rate with p99 within --p99-ms."),
+        bool, Option("--find-capacity", help="Find the highest rate with p99 within --p99-ms.")
     ] = False
     p99_ms: Annotated[
         float | None,
-        typer.Option(metavar="MS", min=0.1, help="Latency limit of --find-capacity; default: 100."),
+        Option(metavar="MS", min=0.1, help="Latency limit of --find-capacity; default: 100."),
     ] = None
     shards: Annotated[
-        int | None, typer.Option(min=1, max=64, help="Orchestrators of an embedded deployment.")
+        int | None, Option(min=1, max=64, help="Shards of an embedded deployment.")
     ] = None
     transport: Annotated[
-        Transport | None, typer.Option(help="How the deployment's processes call each other.")
+        Transport | None, Option(help="How the deployment's processes call each other.")
     ] = None
     data: Data = DATA_DEFAULT
-    seed: Annotated[int, typer.Option(help="Seed of generated orders and simulated failures.")] = 1
+    seed: Annotated[int, Option(help="Seed of generated orders and simulated failures.")] = 1
     trace: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Replay a shop's orders: CSV or workbook.")
+        Path | None, Option(metavar="FILE", help="Replay a shop's orders: CSV or workbook.")
     ] = None
     lines: Annotated[
-        str | None, typer.Option(metavar="MIN-MAX", help="Lines per generated order, e.g. 1-3.")
+        str | None, Option(metavar="MIN-MAX", help="Lines per generated order, e.g. 1-3.")
     ] = None
     stock_share: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="SHARE",
             help="Initial stock (or money) as a share of what is ordered, e.g. 0.9.",
         ),
     ] = None
-    returns: Annotated[
-        bool, typer.Option("--returns", help="Replay the trace's credit notes, too.")
-    ] = False
+    returns: Annotated[bool, Option("--returns", help="Replay the trace's credit notes, too.")] = (
+        False
+    )
     skip_bad: Annotated[
-        bool,
-        typer.Option("--skip-bad", help="Skip and count rows of --trace that cannot be parsed."),
+        bool, Option("--skip-bad", help="Skip and count rows of --trace that cannot be parsed.")
     ] = False
     fault: Annotated[
         list[str] | None,
-        typer.Option(metavar="SERVICE.FAILURE=NUMBER", help="Simulated failure; repeatable."),
+        Option(metavar="SERVICE.FAILURE=NUMBER", help="Simulated failure; repeatable."),
     ] = None
     patience: Annotated[
-        float,
-        typer.Option(min=0.1, help="Seconds after which a missing outcome counts as unknown."),
+        float, Option(min=0.1, help="Seconds after which a missing outcome counts as unknown.")
     ] = 120.0
     history: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="Keep all requests and outcomes in a new file."),
+        Path | None, Option(metavar="FILE", help="Keep all requests and outcomes in a new file.")
     ] = None
     watch: Annotated[
-        bool, typer.Option("--watch", help="Read the services' databases during the load, too.")
+        bool, Option("--watch", help="Read the services' databases during the load, too.")
     ] = False
     chaos: Annotated[
         str | None,
-        typer.Option(
-            metavar="PLAN", help="Inject faults: seed=7,seconds=30,faults=kill+stop, or usual."
-        ),
+        Option(metavar="PLAN", help="Inject faults: seed=7,seconds=30,faults=kill+stop, or usual."),
     ] = None
     app: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="MODULE:ATTRIBUTE", help="App to run; default: the last one, or the workload's."
         ),
     ] = None
     save: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the result as JSON, like --json.")
+        Path | None, Option(metavar="FILE", help="Write the result as JSON, like --json.")
     ] = None
     report: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="Write an HTML page with plots (extra `report`)."),
+        Path | None, Option(metavar="FILE", help="Write an HTML page with plots (extra `report`).")
     ] = None
     as_json: Json = False
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show the orders and skipped rows; place nothing.")
+        bool, Option("--dry-run", help="Show the orders and skipped rows; place nothing.")
     ] = False
     encoding: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="NAME",
             help="Text encoding such as cp1252; default: UTF-8.",
             rich_help_panel=TABLES,
         ),
     ] = None
-    decimal: Annotated[
-        DecimalMark | None, typer.Option(help="Decimal mark.", rich_help_panel=TABLES)
-    ] = None
+    decimal: Annotated[DecimalMark | None, Option(help="Decimal mark.", rich_help_panel=TABLES)] = (
+        None
+    )
     date_order: Annotated[
         DateOrder | None,
-        typer.Option(help="Field order of dates such as 03/04/05.", rich_help_panel=TABLES),
+        Option(help="Field order of dates such as 03/04/05.", rich_help_panel=TABLES),
     ] = None
     time_unit: Annotated[
-        TimeUnit | None, typer.Option(help="Unit of numeric times.", rich_help_panel=TABLES)
+        TimeUnit | None, Option(help="Unit of numeric times.", rich_help_panel=TABLES)
     ] = None
     sheet: Annotated[
-        str | None,
-        typer.Option(metavar="NAME", help="Sheet of a workbook.", rich_help_panel=TABLES),
+        str | None, Option(metavar="NAME", help="Sheet of a workbook.", rich_help_panel=TABLES)
     ] = None
     column: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="COLUMN=NAME",
             help="Name of a column in the file, e.g. CustomerID=Kunde; repeatable.",
             rich_help_panel=TABLES,
@@ -287,7 +270,7 @@ class LoadCommand:
 
             summary = run_load(plan, Console(emoji=False, stderr=True))
         try:
-            _show(summary, as_json=self.as_json)
+            show(summary, as_json=self.as_json)
         finally:
             written = self._write(summary)
         raise typer.Exit(EXIT_BAD if not summary.ok else 0 if written else EXIT_WRONG_USE)
@@ -309,7 +292,7 @@ def _show_dry_run(plan: LoadPlan, *, as_json: bool) -> None:
     from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
     with report_errors(as_json=as_json):
-        _show(DryRun(prepare(plan)), as_json=as_json)
+        show(DryRun(prepare(plan)), as_json=as_json)
 
 
 @load_cli.command("compare")
@@ -320,7 +303,7 @@ def compare_results(first: Result, second: Result, as_json: Json = False) -> Non
         from raytx.loadgen.results.schema import LoadResult  # noqa: PLC0415
 
         comparison = Comparison(LoadResult.read(first), LoadResult.read(second))
-    _show(comparison, as_json=as_json)
+    show(comparison, as_json=as_json)
 
 
 @load_cli.command("report")
@@ -364,7 +347,7 @@ def _report(summary: Summary, path: Path) -> None:
     write_report(summary.result(), path)
 
 
-def _show(content: Any, *, as_json: bool) -> None:
+def show(content: Any, *, as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps(content.to_json()))
     else:

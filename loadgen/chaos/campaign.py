@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import shlex
 import signal
 import subprocess
 import sys
@@ -14,7 +13,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 from typing import Self
@@ -27,14 +26,15 @@ from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadProcess
+from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
-from raytx.loadgen.workloads.apps import APPEND, MIXED, example_app
+from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.core.settings import Settings, Transport, make_settings
+from raytx.orchestrator.core.settings import Settings, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -62,61 +62,6 @@ SIMULATED: Mapping[str, Mapping[str, float]] = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ChaosOptions:
-    """The flags of `raytx chaos`. A `data` directory is kept, with the histories next to it."""
-
-    minutes: float = 1.0
-    nodes: int | None = None
-    zombies: int | None = None
-    partitions: int | None = None
-    failovers: int | None = None
-    lag_ms: int = 0
-    rpc_percent: int = 0
-    faults: str | None = None
-    seed: int = 1
-    workload: str = "retail"
-    serializable: bool = False
-    flow: bool = False
-    app: str | None = None
-    shards: int = 2
-    concurrency: int = 128
-    lines: str | None = "1-3"
-    disk_mb: int | None = None
-    transport: Transport = Transport.DIRECT
-    data: Path | None = None
-
-    @property
-    def app_path(self) -> str:
-        return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
-
-    @property
-    def has_flows(self) -> bool:
-        return self.flow or self.workload == MIXED
-
-    def replay(self) -> str:
-        flags = {field.name: getattr(self, field.name) or None for field in fields(self)}
-        is_timed = not (self.zombies or self.partitions or self.failovers)
-        flags["minutes"] = f"{self.minutes:g}" if is_timed else None
-        flags["transport"] = None if self.transport is Transport.DIRECT else self.transport
-        flags["workload"] = None if self.workload == "retail" else self.workload
-        flags["seed"], flags["data"] = self.seed, None
-        words = ["raytx", "chaos"]
-        for name, value in flags.items():
-            if value is not None:
-                words += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
-        return shlex.join(words)
-
-    def settings(self, **more: object) -> Settings:
-        services = load_app(self.app_path).by_service
-        simulated = {
-            name: {"seed": self.seed, **values}
-            for name, values in SIMULATED.items()
-            if name in services
-        }
-        return make_settings(shards=self.shards, transport=self.transport, faults=simulated, **more)
-
-
 class Fault(ABC):
     """One kind of chaos run, which injects a fault in each of its rounds."""
 
@@ -128,6 +73,16 @@ class Fault(ABC):
         self.draw = random.Random(options.seed)
         # The outcomes without which the run proves nothing
         self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
+
+    def settings(self, **more: object) -> Settings:
+        options, services = self.options, load_app(self.options.app_path).by_service
+        simulated = {
+            name: {"seed": options.seed, **values}
+            for name, values in SIMULATED.items()
+            if name in services
+        }
+        chosen = {"shards": options.shards, "transport": options.transport}
+        return make_settings(faults=simulated, **chosen, **more)
 
     @abstractmethod
     def describe(self) -> str:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import ray.util
 
-from raytx.loadgen.chaos.campaign import ROUND_S, ChaosOptions, CliDeployment, Fault
+from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     PLANNED,
@@ -28,6 +28,7 @@ from raytx.loadgen.chaos.fault_plan import (
 )
 from raytx.loadgen.chaos.find_processes import send, wait_end
 from raytx.loadgen.chaos.inject import FaultInjector, has_strace
+from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.ray_cluster import (
     SHARD,
     STORE,
@@ -127,7 +128,7 @@ class PlannedFaults(Fault):
         return os.environ | {"RAY_testing_rpc_failure": json.dumps({self._PUSH_TASK: failure})}
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        app, settings = self.options.app_path, self.options.settings()
+        app, settings = self.options.app_path, self.settings()
         deployed = CliDeployment(data, app, settings, environment=self.environment())
         return stack.enter_context(deployed)
 
@@ -206,7 +207,7 @@ class Failovers(Fault):
         self._primary = stack.enter_context(PostgresServer(fsync="off", wal_keep_size="128MB"))
         self._standby = stack.enter_context(PostgresServer(empty=True))
         location = _temporary_location(url_of_all(self._primary, self._standby), stack)
-        deployed = CliDeployment(location, self.options.app_path, self.options.settings())
+        deployed = CliDeployment(location, self.options.app_path, self.settings())
         stack.enter_context(deployed)
         if self.options.lag_ms:
             done, pool = threading.Event(), stack.enter_context(ThreadPoolExecutor(1))
@@ -290,7 +291,7 @@ class KilledNodes(Fault):
         location = _temporary_location(stack.enter_context(PostgresServer()).url, stack)
         self._cluster = cluster = stack.enter_context(MachineCluster(options.nodes))
         self._deploy = partial(
-            CliDeployment, location, options.app_path, options.settings(), address=cluster.address
+            CliDeployment, location, options.app_path, self.settings(), address=cluster.address
         )
         for ip in cluster.workers:
             self._supervise(ip)
@@ -380,7 +381,7 @@ class _LostNodes(Fault):
         return CliDeployment(
             data,
             self.options.app_path,
-            self.options.settings(store_resource=STORE, shard_resource=SHARD),
+            self.settings(store_resource=STORE, shard_resource=SHARD),
             address=self._cluster.address,
             environment=self._cluster.environment,
             command=command,

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
-from raytx.loadgen.chaos.campaign import ChaosOptions
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
 from raytx.loadgen.chaos.faults import possible_kinds
+from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.console.security import Access

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from typer.testing import CliRunner
 
-from raytx.loadgen.chaos.campaign import ChaosOptions
 from raytx.loadgen.chaos.chaos_workload import (
     CANCELLED_ONE_IN,
     PROBES,
@@ -33,7 +33,9 @@ from raytx.loadgen.chaos.faults import (
     choose_fault,
 )
 from raytx.loadgen.chaos.load_process import OutcomeCounts
+from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import RecoveryTimer
+from raytx.loadgen.cli import cli
 from raytx.loadgen.clients.history import Answer as Heard
 from raytx.loadgen.clients.history import Call, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
@@ -295,3 +297,9 @@ def test_failing_calls_are_asked_for_in_the_environment():
     )
     assert "RAY_testing_rpc_failure" not in calm
     assert '"req_failure_prob": 3' in failing["RAY_testing_rpc_failure"]
+
+
+def test_invalid_lines_get_an_error_message_instead_of_a_traceback():
+    result = CliRunner().invoke(cli, ["chaos", "--lines", "many"])
+    assert result.exit_code == 2
+    assert "--lines: 'many' is not a range" in result.stderr

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from raytx.actors.shop import with_providers
-from raytx.loadgen.chaos.campaign import ChaosOptions, terminal_s_max
+from raytx.loadgen.chaos.campaign import terminal_s_max
 from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.faults import PlannedFaults, possible_kinds
+from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Kill, RecoveryTimer
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults, spread
 from raytx.orchestrator.core.ids import partition_of_key

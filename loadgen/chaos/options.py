@@ -1,0 +1,108 @@
+"""The options of `raytx chaos`, from which Typer builds its flags."""
+
+import shlex
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Annotated, Literal
+
+from typer import Option
+
+from raytx.loadgen.workloads.apps import MIXED, example_app
+from raytx.orchestrator.cli.options import parse_data
+from raytx.orchestrator.core.settings import Transport
+
+Serializable = Annotated[
+    bool, Option("--serializable", help="Run the shop on serializable services.")
+]
+KeptData = Annotated[
+    Path | None,
+    Option(
+        metavar="DIR",
+        parser=parse_data,
+        help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
+    ),
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChaosOptions:
+    minutes: Annotated[
+        float,
+        Option(min=0.1, max=600, help="Time for faults; start, recovery and checks add to it."),
+    ] = 1.0
+    nodes: Annotated[
+        int | None,
+        Option(
+            min=3, max=16, help="Instead: kill one of this many nodes on PostgreSQL every 30 s."
+        ),
+    ] = None
+    zombies: Annotated[
+        int | None,
+        Option(min=1, help="Instead: lose this many cluster nodes whose actors keep running."),
+    ] = None
+    partitions: Annotated[
+        int | None,
+        Option(min=1, help="Instead: partition nodes this many times (root: network namespaces)."),
+    ] = None
+    failovers: Annotated[
+        int | None, Option(min=1, help="Instead: fail over a temporary PostgreSQL this many times.")
+    ] = None
+    lag_ms: Annotated[
+        int,
+        Option(min=0, max=30_000, help="How far the standby of --failovers lags; 0: synchronous."),
+    ] = 0
+    rpc_percent: Annotated[
+        int, Option(min=0, max=20, help="Percentage of Ray's actor calls that are lost each way.")
+    ] = 0
+    faults: Annotated[
+        str | None,
+        Option(metavar="KIND,...", help="Faults such as kill, stop, all; default: most kinds."),
+    ] = None
+    seed: Annotated[
+        int, Option(help="Seed of the fault plan, the orders and simulated failures.")
+    ] = 1
+    workload: Annotated[
+        Literal["retail", "append", "mixed"],
+        Option(help="The shop's orders, list appends, or both as flows in one app."),
+    ] = "retail"
+    serializable: Serializable = False
+    flow: Annotated[
+        bool, Option("--flow", help="Run the orders as flows, some of which wait for an event.")
+    ] = False
+    app: Annotated[
+        str | None,
+        Option("--app", metavar="MODULE:ATTRIBUTE", help="App to run; default: the workload's."),
+    ] = None
+    shards: Annotated[int, Option(min=1, max=64, help="Number of shards.")] = 2
+    concurrency: Annotated[int, Option(min=1, max=100_000, help="Orders in flight.")] = 128
+    lines: Annotated[str, Option(metavar="MIN-MAX", help="Lines per order.")] = "1-3"
+    disk_mb: Annotated[
+        int | None,
+        Option(min=400, help="Put the data on a tmpfs of this size and fill it up, too."),
+    ] = None
+    transport: Annotated[
+        Transport, Option(help="How the deployment's processes call each other.")
+    ] = Transport.DIRECT
+    # The histories are kept next to it
+    data: KeptData = None
+
+    @property
+    def app_path(self) -> str:
+        return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
+
+    @property
+    def has_flows(self) -> bool:
+        return self.flow or self.workload == MIXED
+
+    def replay(self) -> str:
+        flags = {field.name: getattr(self, field.name) or None for field in fields(ChaosOptions)}
+        is_timed = not (self.zombies or self.partitions or self.failovers)
+        flags["minutes"] = f"{self.minutes:g}" if is_timed else None
+        flags["transport"] = None if self.transport is Transport.DIRECT else self.transport
+        flags["workload"] = None if self.workload == "retail" else self.workload
+        flags["seed"], flags["data"] = self.seed, None
+        words = ["raytx", "chaos"]
+        for name, value in flags.items():
+            if value is not None:
+                words += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
+        return shlex.join(words)
