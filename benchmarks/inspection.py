@@ -1,8 +1,7 @@
 """Inspects a run from outside: measures its processes and files, and checks that it is valid."""
 
 import json
-import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
@@ -12,7 +11,7 @@ import msgspec
 import psutil
 
 from benchmarks.run_plan import Measured
-from raytx.loadgen.clients.cpu_usage import CLIENT
+from raytx.loadgen.clients.cpu_usage import Statuses, status_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.core.ids import began_ms_of, oldest_id
@@ -27,6 +26,7 @@ RAY = "ray"
 # Ray's name for the processes that actors run in
 _WORKER = "ray::"
 INDIRECT = "indirect"
+_SIZE = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     oldest_ms: dict[str, int]
 
 
-def look(statuses: Sequence[Mapping[str, Any]], data: Path, app: App) -> Snapshot:
+def look(statuses: Statuses, data: Path, app: App) -> Snapshot:
     rss, written = {}, {}
     for status in statuses:
         if status["pid"] is not None:
@@ -52,15 +52,11 @@ def look(statuses: Sequence[Mapping[str, Any]], data: Path, app: App) -> Snapsho
             rss[status["name"]] = process.memory_info().rss
             written[status["name"]] = process.io_counters().write_bytes
     directory = DataDirectory(data)
-    paths = {LOG_ROLE: directory.log_path} | {
-        one: directory.service_path(one) for one in app.by_service
-    }
+    services = {name: directory.service_path(name) for name in app.by_service}
     commits, size, oldest_ms = {}, {}, {}
-    for name, path in paths.items():
+    for name, path in {LOG_ROLE: directory.log_path, **services}.items():
         commits[name] = int(select_value(path, "SELECT value FROM meta WHERE name = 'sequence'"))
-        size[name] = select_value(path, "PRAGMA page_count") * select_value(
-            path, "PRAGMA page_size"
-        )
+        size[name] = select_value(path, _SIZE)
         table = "transactions" if name == LOG_ROLE else "ledger"
         if oldest := select_value(path, f"SELECT min(txn) FROM {table}"):  # noqa: S608 - constants
             oldest_ms[name] = began_ms_of(oldest)
@@ -88,19 +84,15 @@ def figures(before: Snapshot, after: Snapshot, orders: int) -> dict[str, float]:
     `forgotten_s.NAME` is how much of its history a database has purged meanwhile, in seconds of
     that history.
     """
-    found = {
-        "bytes_on_disk_per_order": _grown(before.size, after.size) / orders,
-        "bytes_written_per_order": _grown(before.written, after.written) / orders,
-        "commits_per_order": _grown(before.commits, after.commits) / orders,
-        "log_appends_per_order": (after.appends - before.appends) / orders,
-    }
-    for name, commits in after.commits.items():
-        found[f"commits_per_order.{name}"] = (commits - before.commits[name]) / orders
-        found[f"bytes_on_disk_per_order.{name}"] = (after.size[name] - before.size[name]) / orders
-    for name in after.written.keys() & before.written.keys():
-        found[f"bytes_written_per_order.{name}"] = (
-            after.written[name] - before.written[name]
-        ) / orders
+    found = {"log_appends_per_order": (after.appends - before.appends) / orders}
+    for figure, earlier, later in (
+        ("bytes_on_disk_per_order", before.size, after.size),
+        ("bytes_written_per_order", before.written, after.written),
+        ("commits_per_order", before.commits, after.commits),
+    ):
+        grown = {name: (later[name] - earlier[name]) / orders for name in later if name in earlier}
+        found[figure] = sum(grown.values())
+        found |= {f"{figure}.{name}": value for name, value in grown.items()}
     for name in after.oldest_ms.keys() & before.oldest_ms.keys():
         found[f"forgotten_s.{name}"] = (after.oldest_ms[name] - before.oldest_ms[name]) / 1_000
     return found
@@ -117,45 +109,13 @@ def size_of(data: Path) -> int:
     return sum(file.stat().st_size for file in files)
 
 
-class ProcessMeter:
-    """Measures the CPU time of this process and of `pids` (by role), without their children."""
-
-    def __init__(self, pids: Mapping[str, list[int]]) -> None:
-        self._processes = {
-            role: [psutil.Process(pid) for pid in found] for role, found in pids.items()
-        }
-        self._processes[CLIENT] = [psutil.Process(os.getpid())]
-        self._before = self._seconds()
-
-    def cost(self, orders: int) -> dict[str, float]:
-        """Return the CPU time in µs per order, by role."""
-        now = self._seconds()
-        return {
-            role: (now[role] - before) * 1e6 / max(orders, 1)
-            for role, before in self._before.items()
-        }
-
-    def _seconds(self) -> dict[str, float]:
-        return {
-            role: sum(_cpu_s(process) for process in found)
-            for role, found in self._processes.items()
-        }
-
-
-def daemons(servers: Iterable[int]) -> list[int]:
-    """Return the pids of Ray's servers and of their child processes, without the workers."""
-    found = []
+def daemons(servers: Iterable[int]) -> Statuses:
+    """Return Ray's servers and their child processes, without the workers, for a CPU meter."""
+    pids = []
     for pid in servers:
-        server = psutil.Process(pid)
-        found += [
-            pid,
-            *(child.pid for child in server.children(recursive=True) if not _is_worker(child)),
-        ]
-    return found
-
-
-def _grown(before: Mapping[str, int], after: Mapping[str, int]) -> int:
-    return sum(after[name] - before[name] for name in before.keys() & after.keys())
+        children = psutil.Process(pid).children(recursive=True)
+        pids += [pid, *(child.pid for child in children if not _is_worker(child))]
+    return [status_of(RAY, RAY, pid) for pid in pids]
 
 
 def _is_worker(process: psutil.Process) -> bool:
@@ -163,14 +123,6 @@ def _is_worker(process: psutil.Process) -> bool:
         return any(_WORKER in word or "default_worker" in word for word in process.cmdline())
     except psutil.NoSuchProcess:
         return True
-
-
-def _cpu_s(process: psutil.Process) -> float:
-    try:
-        times = process.cpu_times()
-    except psutil.NoSuchProcess:
-        return 0.0
-    return float(times.user + times.system)
 
 
 def check_stored(
@@ -182,45 +134,23 @@ def check_stored(
         "SELECT COUNT(*) FROM transactions WHERE txn >= ? AND saga = ? AND state IN (?, ?)",
         *(oldest_id(began_ms), PLACE_ORDER, State.COMMITTING.value, State.COMMITTED.value),
     )
-    if stored != committed:
-        mark_invalid(
-            measured, f"clients received {committed} orders as committed, the log has {stored}"
-        )
+    problem = f"clients received {committed} orders as committed, the log has {stored}"
+    measured.require(stored == committed, problem)
 
 
 def check_audit(measured: Measured, data: Path, app: App) -> AuditReport:
-    if not (audited := audit(data, app)).ok:
-        violation = audited.to_json().get("first_violation")
-        mark_invalid(measured, f"the audit found violations: {violation}")
+    audited = audit(data, app)
+    violation = audited.to_json().get("first_violation")
+    measured.require(audited.ok, f"the audit found violations: {violation}")
     return audited
-
-
-def check_balances(measured: Measured, *, adds_up: bool) -> None:
-    if not adds_up:
-        mark_invalid(measured, "the balances of the services do not add up")
 
 
 def check_outcomes(measured: Measured, asked: int) -> None:
     """Check that every order has committed, since none is declined or out of stock."""
-    if measured.orders != asked:
-        mark_invalid(
-            measured,
-            f"{asked} orders were placed, {measured.orders} have an outcome: "
-            "the others were refused or are unknown",
-        )
-    if measured.committed != measured.orders:
-        mark_invalid(
-            measured,
-            f"{measured.orders - measured.committed} orders were aborted, which is less work",
-        )
-
-
-def check_all_ended(measured: Measured, limit_s: float, *, all_ended: bool) -> None:
-    """Check that every transaction has ended; else the time limit was measured."""
-    if not all_ended:
-        mark_invalid(
-            measured, f"transactions were still open {limit_s:.0f} s after the last outcome"
-        )
+    found, aborted = measured.orders, measured.orders - measured.committed
+    problem = f"{asked} orders were placed, {found} have an outcome"
+    measured.require(found == asked, f"{problem}: the others were refused or are unknown")
+    measured.require(not aborted, f"{aborted} orders were aborted, which is less work")
 
 
 def check_transport(measured: Measured, data: Path, began_ms: int) -> None:
@@ -230,12 +160,9 @@ def check_transport(measured: Measured, data: Path, began_ms: int) -> None:
     """
     indirect = sum(at_s * 1_000 >= began_ms for at_s in event_times_s(data, INDIRECT))
     measured.figures[INDIRECT] = float(indirect)
-    if indirect:
-        mark_invalid(
-            measured, f"{indirect} times a connection could not be made, and Ray calls replaced it"
-        )
+    problem = f"{indirect} times a connection could not be made, and Ray calls replaced it"
+    measured.require(not indirect, problem)
 
 
 def mark_invalid(measured: Measured, why: str) -> None:
-    measured.ok = False
-    measured.notes.append(why)
+    measured.require(False, why)

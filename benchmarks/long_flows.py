@@ -63,5 +63,5 @@ def run(plan: Plan) -> Measured:
         inspection.check_outcomes(measured, plan.orders)
         with closing(StoreReader(place_at(data).read_service(counter.name))) as store:
             adds_up = store.state().get("count") == flows * plan.steps
-    inspection.check_balances(measured, adds_up=adds_up)
+    measured.require(adds_up, "the counter does not add up")
     return measured

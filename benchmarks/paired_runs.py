@@ -8,11 +8,11 @@ import importlib
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple, TextIO
+from tempfile import NamedTemporaryFile, TemporaryFile
+from typing import NamedTuple
 
 import msgspec
 
@@ -101,34 +101,23 @@ def all_ok(rounds: Rounds) -> bool:
 
 def execute(plan: Plan) -> Measured:
     """Run a plan in a new process, which inherits no memory, threads or Ray connection."""
-    with tempfile.TemporaryDirectory(prefix="raytx-run-") as directory:
-        asked, result, output = (
-            Path(directory) / name for name in ("plan.json", "result.json", "output")
-        )
-        asked.write_bytes(msgspec.json.encode(plan))
-        with output.open("w") as file:
-            code = _run([sys.executable, "-m", __spec__.name, str(asked), str(result)], file)
-        if code or not result.exists():
-            tail = "\n".join(output.read_text(errors="replace").splitlines()[-_TAIL_LINES:])
+    with NamedTemporaryFile() as result, TemporaryFile("w+", errors="replace") as output:
+        asked = msgspec.json.encode(plan).decode()
+        command = [sys.executable, "-m", __spec__.name, asked, result.name]
+        # In a session of its own, an interrupt reaches it only from here
+        process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)  # noqa: S603
+        try:
+            code = process.wait(TIMEOUT_S)
+        except BaseException:
+            # Let it remove its temporary data
+            process.send_signal(signal.SIGINT)
+            process.wait(CLEAN_UP_S)
+            raise
+        if code or not (encoded := result.read()):
+            output.seek(0)
+            tail = "".join(output.readlines()[-_TAIL_LINES:])
             raise FailedRunError(f"{plan.system} ended with exit code {code}:\n{tail}")
-        return msgspec.json.decode(result.read_bytes(), type=Measured)
-
-
-def _run(command: list[str], output: TextIO) -> int:
-    """Run a command to its end; on an interrupt, let it remove its temporary data first."""
-    process = subprocess.Popen(  # noqa: S603 - this program itself
-        # An interrupt reaches it only from here
-        command,
-        stdout=output,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,
-    )
-    try:
-        return process.wait(TIMEOUT_S)
-    except BaseException:
-        process.send_signal(signal.SIGINT)
-        process.wait(CLEAN_UP_S)
-        raise
+        return msgspec.json.decode(encoded, type=Measured)
 
 
 def run(plan: Plan) -> Measured:
@@ -138,10 +127,6 @@ def run(plan: Plan) -> Measured:
     return measured
 
 
-def main() -> None:
-    plan = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Plan)
-    Path(sys.argv[2]).write_bytes(msgspec.json.encode(run(plan)))
-
-
 if __name__ == "__main__":
-    main()
+    _measured = run(msgspec.json.decode(sys.argv[1], type=Plan))
+    Path(sys.argv[2]).write_bytes(msgspec.json.encode(_measured))

@@ -8,10 +8,6 @@ from pathlib import Path
 
 import msgspec
 
-ORDERS = 20_000
-CONCURRENCY = 1_024
-CUSTOMERS = 100_000
-
 
 class Scenario(StrEnum):
     SHOP = "shop"
@@ -52,9 +48,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     system: System = System.RAYTX
-    orders: int = ORDERS
+    orders: int = 20_000
     warm_up: int = 0
-    concurrency: int = CONCURRENCY
+    concurrency: int = 1_024
     lines: str = "1-3"
     seed: int = 1
     settings: list[str] = []
@@ -65,7 +61,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     scratch: str = ""
     scenario: Scenario = Scenario.SHOP
     # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform)
-    customers: int = CUSTOMERS
+    customers: int = 100_000
     zipf: float = 0.0
     # The steps of each flow, and the flows that sleep in `history`
     steps: int = 0
@@ -94,6 +90,12 @@ class Measured(msgspec.Struct, kw_only=True):
     def orders_per_s(self) -> float:
         return self.orders / self.wall_s if self.wall_s else 0.0
 
+    def require(self, holds: bool, problem: str) -> None:  # noqa: FBT001 - reads like an assert
+        """Mark the run as invalid unless the condition holds."""
+        if not holds:
+            self.ok = False
+            self.notes.append(problem)
+
     def value(self, name: str) -> float:
         """Return `orders_per_s`, `latency_ms.p99` or the like; KeyError if it was not measured."""
         if name == "orders_per_s":
@@ -102,11 +104,8 @@ class Measured(msgspec.Struct, kw_only=True):
         if dot and group == "latency_ms":
             return self.latency_ms[member]
         if dot and group == "cpu_us_per_order":
-            return (
-                sum(self.cpu_us_per_order.values())
-                if member == "total"
-                else self.cpu_us_per_order[member]
-            )
+            cost = self.cpu_us_per_order
+            return sum(cost.values()) if member == "total" else cost[member]
         return self.figures[name]
 
 

@@ -90,7 +90,7 @@ class _Search:
         tally = placed.tally
         counts = tally.orders
         refused = counts.outcomes[Answer.REJECTED] + counts.outcomes[Answer.UNKNOWN]
-        p99_ms = tally.latencies.get_value_at_percentile(99) / 1_000
+        p99_ms = tally.latency_ms()["p99"]
         expected = rate_per_s * tally.window_s
         kept_up = 0 < tally.ended_in_window >= expected - DEVIATIONS * sqrt(expected) - 1
         step = StepResult(

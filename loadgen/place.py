@@ -12,10 +12,13 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import SpawnProcess
 from pathlib import Path
+from string import ascii_lowercase
 from typing import Any, Final, NamedTuple
 
-from raytx.loadgen.clients.closed_loop import Driver, Milestone, Port
+from raytx.loadgen.clients.closed_loop import Driver
+from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
+from raytx.loadgen.clients.loop import Port
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
@@ -29,7 +32,6 @@ READY_S_MAX: Final = 300.0
 END_S_MAX: Final = 3.0
 # Delay before the common start, so that all processes have received it
 HEAD_START_NS: Final = 100_000_000
-NAMES: Final = "abcdefghijklmnopqrstuvwxyz"
 
 
 @dataclass(slots=True)
@@ -57,17 +59,16 @@ def place(
     prepared: Prepared,
     *,
     begin_ns: int | None = None,
-    milestones: Sequence[Milestone] = (),
     watch: Watch | None = None,
     progress: Progress | None = None,
 ) -> PlacedOrders:
-    """Place every order, in a closed loop or at the plan's arrivals; see `Driver` and `Times`."""
+    """Place every order, in a closed loop or at the plan's arrivals; see `Loop` and `Times`."""
     plan, source = prepared.plan, prepared.workload
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
     loop: Callable[..., Driver | OpenLoop]
     if plan.arrivals is None:
-        loop = partial(Driver, client, feed, concurrency=plan.concurrency, milestones=milestones)
+        loop = partial(Driver, client, feed, concurrency=plan.concurrency)
     else:
         loop = partial(OpenLoop, client, feed, [plan.arrivals])
     driver = loop(
@@ -82,8 +83,7 @@ def place(
     return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)
 
 
-@dataclass(slots=True)
-class _Child:
+class _Child(NamedTuple):
     name: str
     process: SpawnProcess
     pipe: Connection
@@ -102,11 +102,7 @@ class MultiProcessRun:
         self._children = children
 
     def statuses(self) -> list[dict[str, Any]]:
-        """Return their statuses in the form that a deployment's actors have, for the CPU meter."""
-        return [
-            {"role": "client", "name": child.name, "pid": child.process.pid, "restarts": 0}
-            for child in self._children
-        ]
+        return [status_of(CLIENT, child.name, child.process.pid) for child in self._children]
 
     def place(self, progress: Progress) -> PlacedOrders:
         """Start all processes at the same time; raise the first error of any of them."""
@@ -115,8 +111,9 @@ class MultiProcessRun:
             child.pipe.send(begin_ns)
         shown: dict[str, tuple[Tally, int]] = {}
         placed: dict[str, PlacedOrders] = {}
-        while len(placed) < len(self._children):
-            for child in self._waiting(placed):
+        while left := [child for child in self._children if child.name not in placed]:
+            ready = wait([child.pipe for child in left], timeout=1.0)
+            for child in (child for child in left if child.pipe in ready):
                 message = _receive(child)
                 if isinstance(message, PlacedOrders):
                     placed[child.name] = message
@@ -127,11 +124,6 @@ class MultiProcessRun:
                 sum(in_flight for _, in_flight in shown.values()),
             )
         return _together(list(placed.values()), begin_ns)
-
-    def _waiting(self, placed: dict[str, PlacedOrders]) -> list[_Child]:
-        left = [child for child in self._children if child.name not in placed]
-        ready = wait([child.pipe for child in left], timeout=1.0)
-        return [child for child in left if child.pipe in ready]
 
 
 @contextmanager
@@ -149,12 +141,8 @@ def driver_processes(
         for index, history in enumerate(histories):
             here, there = context.Pipe()
             name = f"driver-{index}"
-            process = context.Process(
-                target=_work,
-                args=(plan.share(index), run + NAMES[index], history, there),
-                name=name,
-                daemon=True,
-            )
+            arguments = (plan.share(index), run + ascii_lowercase[index], history, there)
+            process = context.Process(target=_work, args=arguments, name=name, daemon=True)
             process.start()
             there.close()
             children.append(_Child(name, process, here))

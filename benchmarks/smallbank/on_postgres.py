@@ -209,7 +209,9 @@ def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[Call]) -> _
     tally, penalties = Tally(frozenset(MIX), repeats=sum(one.retries for one in reports)), 0
     tally.wall_s = max(one.ended_s for one in reports) - min(one.began_s for one in reports)
     for kind, result, latency_us in (one for report in reports for one in report.outcomes):
-        tally.of(kind).add(Answer.ABORTED if result == ABORTED else Answer.COMMITTED, NOT_COVERED)
+        tally.by_saga[kind].add(
+            Answer.ABORTED if result == ABORTED else Answer.COMMITTED, NOT_COVERED
+        )
         tally.latencies.record_value(latency_us)
         penalties += result == OVERDRAWN
     cpu_s = {"server": server.cpu_s() - server_s, CLIENT: sum(one.cpu_s for one in reports)}

@@ -4,11 +4,9 @@ import random
 from itertools import accumulate
 from typing import NamedTuple
 
-from benchmarks.inspection import mark_invalid
 from benchmarks.run_plan import Measured, Plan
 from benchmarks.smallbank.app import NOT_COVERED, PENALTY_MINOR
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.workloads.workload import Answer
 
 MIX = {
     "amalgamate": 15,
@@ -64,15 +62,12 @@ def check_run(
         "conflict_aborts": float(conflicts),
         "in_flight": float(plan.concurrency),
     }
-    if measured.orders != plan.orders:
-        mark_invalid(measured, f"{measured.orders} of {plan.orders} transactions have an outcome")
-    if conflicts:
-        mark_invalid(measured, f"transactions were aborted: {dict(tally.orders.aborted_by_code)}")
+    problem = f"{measured.orders} of {plan.orders} transactions have an outcome"
+    measured.require(measured.orders == plan.orders, problem)
+    measured.require(not conflicts, f"transactions aborted: {dict(tally.orders.aborted_by_code)}")
     expected_minor = 2 * plan.customers * OPENING_MINOR - penalties * PENALTY_MINOR
     for kind, sign in _SIGNS.items():
-        commits = sum(one.of(kind).outcomes[Answer.COMMITTED] for one in (warm_up, tally))
+        commits = sum(one.by_saga[kind].committed for one in (warm_up, tally))
         expected_minor += sign * commits * AMOUNTS_MINOR[kind]
-    if held_minor != expected_minor:
-        mark_invalid(
-            measured, f"the accounts hold {held_minor}, but the commits add up to {expected_minor}"
-        )
+    problem = f"the accounts hold {held_minor}, but the commits add up to {expected_minor}"
+    measured.require(held_minor == expected_minor, problem)

@@ -10,21 +10,21 @@ from __future__ import annotations
 import logging
 import tempfile
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dbos import DBOS, DBOSConfig, SetWorkflowID
 
-from benchmarks import inspection, orders
-from benchmarks.inspection import ProcessMeter
-from benchmarks.run_plan import ON_POSTGRES, Measured, Plan, System
-from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock, ThreadedPort
+from benchmarks.run_plan import ON_POSTGRES, Measured, Plan
+from benchmarks.systems import rivals
+from benchmarks.systems.rivals import REFUSED, UNDELIVERABLE, AsyncPort, ThreadedPort
+from raytx.loadgen.clients.cpu_usage import Meter, Usage
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
 from raytx.orchestrator.testing.postgres_server import PostgresServer
 
-REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
 # Connections to its database, and maximum number of threads: more would wait for a connection
 POOL = 20
 
@@ -40,11 +40,11 @@ def run(plan: Plan) -> Measured:
         }
         DBOS(config=config)
         shop = Shop()
-        port = _port(plan, shop)
+        port = _in_threads(shop, plan) if plan.system.endswith("-threads") else _on_a_loop(shop)
         DBOS.launch()
         logging.getLogger("dbos").setLevel(logging.ERROR)
         try:
-            return _measure(plan, shop, port, server)
+            return rivals.measure(port, plan, shop.adds_up, partial(_start_meter, server))
         finally:
             DBOS.destroy()
 
@@ -53,14 +53,16 @@ class Shop:
     """The services in memory, shared by threads."""
 
     def __init__(self) -> None:
-        self.stock, self.money, self.parcels, self.outbox = Stock(), Money(), Parcels(), Outbox()
+        self.stock, self.money = rivals.Stock(), rivals.Money()
+        self.parcels, self.outbox = rivals.Parcels(), rivals.Outbox()
         # `+=` on a number is not atomic
         self._lock = threading.Lock()
 
-    def load_seed_data(self, data: dict[str, Any]) -> str:
+    def load_seed_data(self, _key: str, data: dict[str, Any]) -> str:
         """Load stock and credit; this is not measured."""
-        self.stock.receive(data["stock"])
-        self.money.deposit(data["accounts"])
+        with self._lock:
+            self.stock.receive(data["stock"])
+            self.money.deposit(data["accounts"])
         return ""
 
     def take(self, order: dict[str, Any]) -> bool:
@@ -83,13 +85,11 @@ class Shop:
             self.money.refund(order["order_id"])
 
     def adds_up(self, orders: int) -> bool:
-        return all(
-            service.adds_up(orders)
-            for service in (self.stock, self.money, self.parcels, self.outbox)
-        )
+        services = self.stock, self.money, self.parcels, self.outbox
+        return all(service.adds_up(orders) for service in services)
 
 
-def _in_threads(shop: Shop) -> Callable[[dict[str, Any]], str]:
+def _in_threads(shop: Shop, plan: Plan) -> ThreadedPort:
     take, charge = _step(shop.take), _step(shop.charge)
     ship, tell, undo = _step(shop.ship), _step(shop.tell), _step(shop.undo)
 
@@ -107,10 +107,15 @@ def _in_threads(shop: Shop) -> Callable[[dict[str, Any]], str]:
         tell(order, tracking)
         return ""
 
-    return place
+    def start(key: str, order: dict[str, Any]) -> str:
+        with SetWorkflowID(key):
+            return place(order)
+
+    sagas: dict[str, rivals.Place] = {OPEN_BOOKS: shop.load_seed_data, PLACE_ORDER: start}
+    return ThreadedPort(sagas, min(plan.concurrency, POOL))
 
 
-def _on_a_loop(shop: Shop) -> Callable[[dict[str, Any]], Awaitable[str]]:
+def _on_a_loop(shop: Shop) -> AsyncPort:
     take, charge = _async_step(shop.take), _async_step(shop.charge)
     ship, tell, undo = _async_step(shop.ship), _async_step(shop.tell), _async_step(shop.undo)
 
@@ -128,7 +133,14 @@ def _on_a_loop(shop: Shop) -> Callable[[dict[str, Any]], Awaitable[str]]:
         await tell(order, tracking)
         return ""
 
-    return place
+    async def start(key: str, order: dict[str, Any]) -> str:
+        with SetWorkflowID(key):
+            return await place(order)
+
+    async def load_seed_data(key: str, data: dict[str, Any]) -> str:
+        return shop.load_seed_data(key, data)
+
+    return AsyncPort({OPEN_BOOKS: load_seed_data, PLACE_ORDER: start})
 
 
 def _step(work: Callable[..., Any]) -> Callable[..., Any]:
@@ -147,47 +159,17 @@ def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
     return DBOS.step(name=work.__name__)(step)
 
 
-def _port(plan: Plan, shop: Shop) -> ThreadedPort | AsyncPort:
-    if plan.system in (System.DBOS_SQLITE_THREADS, System.DBOS_POSTGRES_THREADS):
-        workflow = _in_threads(shop)
+def _start_meter(server: PostgresServer | None) -> Callable[[], Usage]:
+    # A `Meter` would miss the server's processes that start or exit meanwhile
+    before_s, meter = server.cpu_s() if server else 0.0, Meter(list)
 
-        def place(key: str, order: dict[str, Any]) -> str:
-            with SetWorkflowID(key):
-                return workflow(order)
-
-        return ThreadedPort(
-            {OPEN_BOOKS: lambda _, data: shop.load_seed_data(data), PLACE_ORDER: place},
-            min(plan.concurrency, POOL),
-        )
-    coroutine = _on_a_loop(shop)
-
-    async def place_async(key: str, order: dict[str, Any]) -> str:
-        with SetWorkflowID(key):
-            return await coroutine(order)
-
-    async def load_seed_data(_: str, data: dict[str, Any]) -> str:
-        return shop.load_seed_data(data)
-
-    return AsyncPort({OPEN_BOOKS: load_seed_data, PLACE_ORDER: place_async})
-
-
-def _measure(
-    plan: Plan, shop: Shop, port: ThreadedPort | AsyncPort, server: PostgresServer | None
-) -> Measured:
-    workload = orders.workload_of(plan)
-    with port:
-        warm = orders.warm_up(port, workload, plan)
-        before = server.cpu_s() if server else 0.0
-        meter = ProcessMeter({})
-        tally = orders.measure(port, workload, plan)
-        count, committed = orders.counts_of(tally)
-        cost = meter.cost(count)
+    def stop() -> Usage:
+        usage = meter.stop()
         if server:
-            cost["postgres"] = (server.cpu_s() - before) * 1e6 / max(count, 1)
-    measured = orders.summarize(tally, cost)
-    inspection.check_balances(measured, adds_up=shop.adds_up(warm + committed))
-    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
-    return measured
+            usage.cpu_s["postgres"] = server.cpu_s() - before_s
+        return usage
+
+    return stop
 
 
 @contextmanager

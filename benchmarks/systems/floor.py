@@ -11,9 +11,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from benchmarks import orders
 from benchmarks.inspection import check_audit, size_of
@@ -85,30 +86,24 @@ def write_history(
     A deployment whose retention is `span_ms` then purges at its steady-state rate from the start.
     """
     workload = orders.workload_of(Plan(orders=transactions, lines=plan.lines, seed=plan.seed))
-    clock = _Past(time.time_ns() // 1_000_000 - span_ms, span_ms - MARGIN_MS, transactions)
+    begin_ms = _now_ms() - span_ms
     # The log is idle for a period first, since a new log has no watermark until then
-    clock.written = -2 * transactions
-    with BaselineStores(data, clock.now_ms, span_ms) as stores:
-        clock.written = 0
+    written = -2 * transactions
+
+    def past_ms() -> int:
+        return begin_ms + (span_ms - MARGIN_MS) * written // transactions
+
+    with BaselineStores(data, past_ms, span_ms) as stores:
+        written = 0
         stores.seed(workload)
         writer = OrderWriter(stores)
-        for first in range(0, transactions, GROUP):
-            count = min(GROUP, transactions - first)
-            clock.written = first
-            writer.write([workload.work(number).input for number in range(first, first + count)])
-            if first and first % (100 * GROUP) == 0:
-                progress(f"{first:,} of {transactions:,} transactions written")
+        for written in range(0, transactions, GROUP):
+            numbers = range(written, min(written + GROUP, transactions))
+            writer.write([workload.work(number).input for number in numbers])
+            if written and written % (100 * GROUP) == 0:
+                progress(f"{written:,} of {transactions:,} transactions written")
         writer.finish()
     return size_of(data) / transactions
-
-
-class _Past:
-    def __init__(self, begin_ms: int, span_ms: int, transactions: int) -> None:
-        self._begin_ms, self._span_ms, self._transactions = begin_ms, span_ms, transactions
-        self.written = 0
-
-    def now_ms(self) -> int:
-        return self._begin_ms + self._span_ms * self.written // self._transactions
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -121,16 +116,11 @@ OPERATIONS: Mapping[str, tuple[str, str]] = {
     NOTIFY: ("notification", "send"),
 }
 PREPARED, COMMITTED, DONE = RowState.PREPARED, RowState.COMMITTED, RowState.DONE
-_NOTHING: Mapping[Key, Row] = {}
+WAREHOUSE = "main"
 
+Plain = dict[str, Any]
+Rows = Mapping[Key, Row]
 Values = dict[str, bytes]
-
-
-class _Placed(NamedTuple):
-    """An order whose transaction has not ended."""
-
-    begun: Begun
-    content: OrderContent
 
 
 class OrderWriter:
@@ -138,78 +128,50 @@ class OrderWriter:
 
     def __init__(self, stores: BaselineStores) -> None:
         self._stores, self._saga = stores, stores.app.saga("place_order")
-        inventory, payment = stores.services["inventory"], stores.services["payment"]
-        self._stock = {
-            key: _decoded(inventory, key)
-            for key in inventory.sorted_keys()
-            if key.startswith("sku/")
-        }
-        self._accounts = {
-            key: _decoded(payment, key)
-            for key in payment.sorted_keys()
-            if key.startswith("account/")
-        }
+        self._stock = _decoded(stores.services["inventory"], "sku/")
+        self._accounts = _decoded(stores.services["payment"], "account/")
         self._ended: list[Ended] = []
-        self._held: dict[str, dict[Key, Row]] = {}
 
     def write(self, orders: Sequence[Mapping[str, Any]]) -> None:
         """Write one group; its Ended records are written with the next one, or by `finish`."""
-        now_ms = self._stores.now_ms()
-        placed = [_Placed(self._begun(order, now_ms), content_of(order)) for order in orders]
-        self._stores.append([*self._ended, *(one.begun for one in placed)])
-        self._prepare(placed, RESERVE, now_ms, self._reserved)
-        self._prepare(placed, AUTHORIZE, now_ms, self._authorized)
-        self._prepare(placed, SHIP, now_ms, _created)
-        self._stores.append(
-            [Decided(one.begun.transaction, Decision.COMMIT, now_ms) for one in placed]
-        )
-        self._commit(RESERVE, now_ms, self._sold(placed))
-        self._commit(AUTHORIZE, now_ms, self._captured(placed))
-        self._commit(SHIP, now_ms, _shipments(placed, "DISPATCHED"))
-        self._perform(placed, now_ms)
-        self._ended = [Ended(one.begun.transaction, now_ms) for one in placed]
+        stores, now_ms = self._stores, self._stores.now_ms()
+        begun = [
+            stores.begun(self._saga, one["order_id"], _encode(one), one["order_id"], now_ms)
+            for one in orders
+        ]
+        placed = [_Placed(*both) for both in zip(begun, orders, strict=True)]
+        stores.append([*self._ended, *begun])
+        reserved = self._insert(placed, RESERVE, PREPARED, self._reserved(placed))
+        authorized = self._insert(placed, AUTHORIZE, PREPARED, self._authorized(placed))
+        created = self._insert(placed, SHIP, PREPARED, _shipments(placed, "CREATED"))
+        stores.append([Decided(one.transaction, Decision.COMMIT, now_ms) for one in begun])
+        self._commit(RESERVE, reserved, self._sold(placed))
+        self._commit(AUTHORIZE, authorized, self._captured(placed))
+        self._commit(SHIP, created, _shipments(placed, "DISPATCHED"))
+        self._insert(placed, NOTIFY, DONE, _outbox(placed))
+        self._ended = [Ended(one.transaction, now_ms) for one in begun]
 
     def finish(self) -> None:
         if self._ended:
             self._stores.append(self._ended)
             self._ended = []
 
-    def _begun(self, order: Mapping[str, Any], now_ms: int) -> Begun:
-        order_id = order["order_id"]
-        return self._stores.begun(self._saga, order_id, _encode(order), order_id, now_ms)
+    def _insert(
+        self, placed: Sequence[_Placed], step: str, state: RowState, values: Values
+    ) -> Rows:
+        rows = {(one.transaction, step): _row(one, step, state) for one in placed}
+        self._store(step, rows, {}, values)
+        return rows
 
-    def _prepare(
-        self,
-        placed: Sequence[_Placed],
-        step: str,
-        now_ms: int,
-        values: Callable[[Sequence[_Placed]], Values],
-    ) -> None:
-        service, _ = OPERATIONS[step]
-        rows = {(one.begun.transaction, step): _row(one, step, PREPARED, now_ms) for one in placed}
-        self._held[step] = rows
-        self._store(service, rows, _NOTHING, values(placed))
-
-    def _commit(self, step: str, now_ms: int, values: Values) -> None:
-        service, _ = OPERATIONS[step]
-        held = self._held.pop(step)
-        rows = {key: _finished(row, now_ms) for key, row in held.items()}
-        self._store(service, rows, held, values)
-
-    def _perform(self, placed: Sequence[_Placed], now_ms: int) -> None:
-        service, _ = OPERATIONS[NOTIFY]
-        rows = {(one.begun.transaction, NOTIFY): _row(one, NOTIFY, DONE, now_ms) for one in placed}
-        values = {
-            f"outbox/{one.content.order_id}/{channel}": _encode(message)
-            for one in placed
-            for channel, message in one.content.messages.items()
+    def _commit(self, step: str, held: Rows, values: Values) -> None:
+        rows = {
+            key: replace(row, state=COMMITTED, finished_ms=row.prepared_ms)
+            for key, row in held.items()
         }
-        self._store(service, rows, _NOTHING, values)
+        self._store(step, rows, held, values)
 
-    def _store(
-        self, service: str, rows: Mapping[Key, Row], was: Mapping[Key, Row], values: Values
-    ) -> None:
-        store = self._stores.services[service]
+    def _store(self, step: str, rows: Rows, was: Rows, values: Values) -> None:
+        store = self._stores.services[OPERATIONS[step][0]]
         store.begin()
         store.write(rows, was, values, {})
         # Without the store's own commit, which updates caches that are not read here
@@ -218,73 +180,69 @@ class OrderWriter:
     def _reserved(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, list[int]] = {}
         for one in placed:
-            for sku, quantity in one.content.units.items():
+            for sku, quantity in one.units.items():
                 stock = touched[f"sku/{sku}"] = self._stock[f"sku/{sku}"]
                 stock[1] += quantity
         return {key: _encode(stock) for key, stock in touched.items()} | {
-            f"order/{one.content.order_id}": _RESERVED for one in placed
+            f"order/{one.order_id}": _RESERVED for one in placed
         }
 
     def _sold(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, list[int]] = {}
         values: Values = {}
         for one in placed:
-            for sku, quantity in one.content.units.items():
+            for sku, quantity in one.units.items():
                 stock = touched[f"sku/{sku}"] = self._stock[f"sku/{sku}"]
                 stock[0] -= quantity
                 stock[1] -= quantity
                 stock[2] += quantity
-            values[f"order/{one.content.order_id}"] = _encode(one.content.sold)
+            values[f"order/{one.order_id}"] = _encode(one.sold)
         return values | {key: _encode(stock) for key, stock in touched.items()}
 
     def _authorized(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, dict[str, Any]] = {}
         values: Values = {}
         for one in placed:
-            key = f"account/{one.content.customer}"
+            key = f"account/{one.customer}"
             account = touched[key] = self._accounts[key]
-            account["held_minor"] += one.content.amount_minor
-            values[f"payment/{one.content.order_id}"] = _encode(
-                {"phase": "HELD", **one.content.payment}
-            )
+            account["held_minor"] += one.amount_minor
+            values[f"payment/{one.order_id}"] = _encode({"phase": "HELD", **one.payment})
         return values | {key: _encode(account) for key, account in touched.items()}
 
     def _captured(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, dict[str, Any]] = {}
         values: Values = {}
         for one in placed:
-            amount = one.content.amount_minor
-            key = f"account/{one.content.customer}"
+            amount = one.amount_minor
+            key = f"account/{one.customer}"
             account = touched[key] = self._accounts[key]
             account["held_minor"] -= amount
             account["balance_minor"] -= amount
             account["captured_minor"] += amount
-            values[f"payment/{one.content.order_id}"] = _encode(
-                {"phase": "CAPTURED", **one.content.payment}
-            )
+            values[f"payment/{one.order_id}"] = _encode({"phase": "CAPTURED", **one.payment})
         return values | {key: _encode(account) for key, account in touched.items()}
 
 
 _RESERVED = _encode("RESERVED")
 
 
-def _created(placed: Sequence[_Placed]) -> Values:
-    return _shipments(placed, "CREATED")
-
-
 def _shipments(placed: Sequence[_Placed], phase: str) -> Values:
+    return {f"shipment/{one.order_id}": _encode({"phase": phase, **one.shipment}) for one in placed}
+
+
+def _outbox(placed: Sequence[_Placed]) -> Values:
     return {
-        f"shipment/{one.content.order_id}": _encode({"phase": phase, **one.content.shipment})
+        f"outbox/{one.order_id}/{channel}": _encode(message)
         for one in placed
+        for channel, message in one.messages.items()
     }
 
 
-def _row(one: _Placed, step: str, state: RowState, now_ms: int) -> Row:
-    request, result = one.content.steps[step]
-    payload = _encode(request)
-    operation = OPERATIONS[step][1]
+def _row(one: _Placed, step: str, state: RowState) -> Row:
+    request, result = one.steps[step]
+    payload, operation = _encode(request), OPERATIONS[step][1]
     return Row(
-        one.begun.transaction,
+        one.transaction,
         step,
         operation,
         state,
@@ -294,158 +252,66 @@ def _row(one: _Placed, step: str, state: RowState, now_ms: int) -> Row:
         "",
         "",
         1,
-        now_ms,
-        0 if state is PREPARED else now_ms,
+        one.at_ms,
+        0 if state is PREPARED else one.at_ms,
     )
 
 
-def _finished(row: Row, now_ms: int) -> Row:
-    return Row(
-        row.transaction,
-        row.step,
-        row.operation,
-        COMMITTED,
-        row.fingerprint,
-        row.request,
-        row.result,
-        row.code,
-        row.message,
-        row.attempts,
-        row.prepared_ms,
-        now_ms,
-    )
+def _decoded(store: Store, prefix: str) -> dict[str, Any]:
+    keys = [key for key in store.sorted_keys() if key.startswith(prefix)]
+    return {key: msgspec.msgpack.decode(store.value(key) or b"") for key in keys}
 
 
-def _decoded(store: Store, key: str) -> Any:
-    value = store.value(key)
-    assert value is not None
-    return msgspec.msgpack.decode(value)
+class _Placed:
+    """The requests, results and values that the shop's handlers would produce for an order."""
 
+    def __init__(self, begun: Begun, order: Mapping[str, Any]) -> None:
+        self.transaction, self.at_ms = begun.transaction, begun.began_ms
+        self.order_id, self.customer = order["order_id"], order["customer"]
+        self.amount_minor, self.currency = order["amount_minor"], order["currency"]
+        self.units: dict[str, int] = {}
+        self.tracking = _code("T", self.order_id, b"tracking")
+        self.steps = {
+            RESERVE: self._reserve(order["lines"]),
+            AUTHORIZE: self._authorize(order["card_token"]),
+            SHIP: self._ship(order["address"]),
+            NOTIFY: self._notify(order["email"], order["phone"]),
+        }
 
-WAREHOUSE = "main"
-Plain = dict[str, Any]
+    def _reserve(self, lines: Sequence[Plain]) -> tuple[Plain, Plain]:
+        units, costs = self.units, dict[str, list[list[int]]]()
+        for line in lines:
+            sku, quantity = line["sku"], line["quantity"]
+            units[sku] = units.get(sku, 0) + quantity
+            costs.setdefault(sku, []).append([quantity, quantity * line["unit_price_minor"]])
+        self.sold = {"sold": units, "claimed": {}, "returns": [], "costs": costs, "refunded": {}}
+        self._allocated = {"warehouse": WAREHOUSE, "allocation": list(units.items())}
+        request = {
+            "order_id": self.order_id,
+            "lines": [(line["sku"], line["quantity"]) for line in lines],
+            "costs_minor": [line["quantity"] * line["unit_price_minor"] for line in lines],
+            "fees_minor": 0,
+        }
+        return request, self._allocated
 
+    def _authorize(self, card_token: str) -> tuple[Plain, Plain]:
+        self._money = money = {"amount_minor": self.amount_minor, "currency": self.currency}
+        self.payment = {"account": self.customer, **money, "claimed_minor": 0, "returns": []}
+        request = {"order_id": self.order_id, "account": self.customer, **money}
+        request["card_fingerprint"] = card_fingerprint(card_token)
+        return request, {"authorization": _code("A", self.order_id, b"authorization"), **money}
 
-class StepContent(NamedTuple):
-    request: Plain
-    result: Plain
+    def _ship(self, address: Plain) -> tuple[Plain, Plain]:
+        result = {"tracking": self.tracking, "units": sum(self.units.values())}
+        self.shipment = {**result, "address": list(address.values())}
+        return {"order_id": self.order_id, "address": address, **self._allocated}, result
 
-
-class OrderContent(NamedTuple):
-    order_id: str
-    customer: str
-    amount_minor: int
-    sold: Plain
-    units: dict[str, int]
-    steps: dict[str, StepContent]
-    payment: Plain
-    shipment: Plain
-    messages: dict[str, list[str]]
-
-
-def content_of(order: Mapping[str, Any]) -> OrderContent:
-    order_id, customer = order["order_id"], order["customer"]
-    amount, currency = order["amount_minor"], order["currency"]
-    units: dict[str, int] = {}
-    costs: dict[str, list[list[int]]] = {}
-    for line in order["lines"]:
-        units[line["sku"]] = units.get(line["sku"], 0) + line["quantity"]
-        costs.setdefault(line["sku"], []).append(
-            [line["quantity"], line["quantity"] * line["unit_price_minor"]]
-        )
-    allocation = list(units.items())
-    tracking = _code("T", order_id, b"tracking")
-    steps = {
-        RESERVE: StepContent(
-            {
-                "order_id": order_id,
-                "lines": [(line["sku"], line["quantity"]) for line in order["lines"]],
-                "costs_minor": [
-                    line["quantity"] * line["unit_price_minor"] for line in order["lines"]
-                ],
-                "fees_minor": 0,
-            },
-            {"warehouse": WAREHOUSE, "allocation": allocation},
-        ),
-        AUTHORIZE: _authorization(order),
-        SHIP: StepContent(
-            {
-                "order_id": order_id,
-                "address": order["address"],
-                "warehouse": WAREHOUSE,
-                "allocation": allocation,
-            },
-            {"tracking": tracking, "units": sum(units.values())},
-        ),
-    }
-    messages = _messages(order, tracking)
-    steps[NOTIFY] = _notification(order, tracking, messages)
-    return OrderContent(
-        order_id,
-        customer,
-        amount,
-        {"sold": units, "claimed": {}, "returns": [], "costs": costs, "refunded": {}},
-        units,
-        steps,
-        payment={
-            "account": customer,
-            "amount_minor": amount,
-            "currency": currency,
-            "claimed_minor": 0,
-            "returns": [],
-        },
-        shipment={
-            "tracking": tracking,
-            "units": sum(units.values()),
-            "address": list(order["address"].values()),
-        },
-        messages=messages,
-    )
-
-
-def _authorization(order: Mapping[str, Any]) -> StepContent:
-    amount, currency = order["amount_minor"], order["currency"]
-    return StepContent(
-        {
-            "order_id": order["order_id"],
-            "account": order["customer"],
-            "amount_minor": amount,
-            "currency": currency,
-            "card_fingerprint": card_fingerprint(order["card_token"]),
-        },
-        {
-            "authorization": _code("A", order["order_id"], b"authorization"),
-            "amount_minor": amount,
-            "currency": currency,
-        },
-    )
-
-
-def _notification(
-    order: Mapping[str, Any], tracking: str, messages: Mapping[str, list[str]]
-) -> StepContent:
-    return StepContent(
-        {
-            "order_id": order["order_id"],
-            "tracking": tracking,
-            "amount_minor": order["amount_minor"],
-            "currency": order["currency"],
-            "email": order["email"],
-            "phone": order["phone"],
-        },
-        {"channels": list(messages)},
-    )
-
-
-def _messages(order: Mapping[str, Any], tracking: str) -> dict[str, list[str]]:
-    amount = order["amount_minor"]
-    text = (
-        f"Order {order['order_id']} is confirmed: "
-        f"{amount // 100}.{amount % 100:02d} {order['currency']}, "
-        f"tracking number {tracking}"
-    )
-    by_sms = {} if order["phone"] is None else {"sms": [order["phone"], text]}
-    return {"email": [order["email"], text]} | by_sms
+    def _notify(self, email: str, phone: str | None) -> tuple[Plain, Plain]:
+        amount = f"{self.amount_minor // 100}.{self.amount_minor % 100:02d} {self.currency}"
+        text = f"Order {self.order_id} is confirmed: {amount}, tracking number {self.tracking}"
+        self.messages = {"email": [email, text]} | ({} if phone is None else {"sms": [phone, text]})
+        request = {"order_id": self.order_id, "tracking": self.tracking, **self._money}
+        return {**request, "email": email, "phone": phone}, {"channels": list(self.messages)}
 
 
 def _code(letter: str, order_id: str, person: bytes) -> str:

@@ -5,29 +5,28 @@ and compensates if one refuses. Stock and payment are called at the same time, a
 order costs four calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import psutil
 import ray
 
-from benchmarks import inspection, orders
-from benchmarks.inspection import RAY, ProcessMeter, daemons
+from benchmarks.inspection import RAY, daemons
 from benchmarks.run_plan import Measured, Plan
-from benchmarks.systems.rivals import AsyncPort, Money, Outbox, Parcels, Stock
+from benchmarks.systems import rivals
+from benchmarks.systems.rivals import REFUSED, UNDELIVERABLE, AsyncPort
+from raytx.loadgen.clients.cpu_usage import Meter, Usage, status_of
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
 
 SERVICES: Mapping[str, type] = {
-    "inventory": Stock,
-    "payment": Money,
-    "shipping": Parcels,
-    "notification": Outbox,
+    "inventory": rivals.Stock,
+    "payment": rivals.Money,
+    "shipping": rivals.Parcels,
+    "notification": rivals.Outbox,
 }
-REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
+_SERVERS = ("gcs_server", "raylet")
 # Like the environment of raytx's own Ray head
 _ENVIRONMENT = {"RAY_worker_niceness": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
@@ -77,39 +76,23 @@ class Saga:
 
 
 def _measure(plan: Plan) -> Measured:
-    remote = {name: ray.remote(service) for name, service in SERVICES.items()}
-    actors = {
-        name: actor.options(num_cpus=0, enable_task_events=False).remote()
-        for name, actor in remote.items()
-    }
+    options = {"num_cpus": 0, "enable_task_events": False}
+    actors = {name: ray.remote(one).options(**options).remote() for name, one in SERVICES.items()}
+
+    def start_meter() -> Callable[[], Usage]:
+        servers = [one.pid for one in psutil.Process().children() if one.name() in _SERVERS]
+        pids = {name: ray.get(actor.__ray_call__.remote(_pid)) for name, actor in actors.items()}
+        statuses = [*(status_of(name, name, pid) for name, pid in pids.items()), *daemons(servers)]
+        return Meter(lambda: statuses).stop
+
+    def adds_up(orders: int) -> bool:
+        return all(ray.get([actor.adds_up.remote(orders) for actor in actors.values()]))
+
     saga = Saga(actors)
-    workload = orders.workload_of(plan)
-    with AsyncPort({OPEN_BOOKS: saga.load_seed_data, PLACE_ORDER: saga.place_order}) as port:
-        warm = orders.warm_up(port, workload, plan)
-        meter = ProcessMeter(_pids(actors) | {RAY: daemons(_servers())})
-        tally = orders.measure(port, workload, plan)
-        count, committed = orders.counts_of(tally)
-        cost = meter.cost(count)
-    adds_up = ray.get([actor.adds_up.remote(warm + committed) for actor in actors.values()])
-    ray_cost = cost.pop(RAY)
-    measured = orders.summarize(tally, cost)
-    measured.figures["ray_cpu_us_per_order"] = ray_cost
-    inspection.check_balances(measured, adds_up=all(adds_up))
-    inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    port = AsyncPort({OPEN_BOOKS: saga.load_seed_data, PLACE_ORDER: saga.place_order})
+    measured = rivals.measure(port, plan, adds_up, start_meter)
+    measured.figures["ray_cpu_us_per_order"] = measured.cpu_us_per_order.pop(RAY)
     return measured
-
-
-def _servers() -> list[int]:
-    return [
-        child.pid
-        for child in psutil.Process().children()
-        if child.name() in ("gcs_server", "raylet")
-    ]
-
-
-def _pids(actors: Mapping[str, Any]) -> dict[str, list[int]]:
-    asked = {name: actor.__ray_call__.remote(_pid) for name, actor in actors.items()}
-    return {name: [ray.get(pid)] for name, pid in asked.items()}
 
 
 def _pid(_: Any) -> int:

@@ -9,17 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import inspection, orders
-from benchmarks.inspection import (
-    RAY,
-    ProcessMeter,
-    Snapshot,
-    daemons,
-    event_times_s,
-    figures,
-    look,
-    memory,
-    select_value,
-)
+from benchmarks.inspection import RAY, Snapshot, event_times_s, memory, select_value
 from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, System, data_directory
 from benchmarks.stores import FLOW_SHOP, SHOP
@@ -38,6 +28,8 @@ from raytx.orchestrator.transaction_log.store import LogStore
 
 STATUS_S = 5.0
 END_WAIT_S_MAX = 60.0
+# Then the time limit was measured
+STILL_OPEN = f"transactions were still open {END_WAIT_S_MAX:.0f} s after the last outcome"
 KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
 # Below an order's deadline of 30 s
 OPEN_S_MAX = 25.0
@@ -56,8 +48,7 @@ def run(plan: Plan) -> Measured:
             measured = run_of.measure_kill() if plan.kill else run_of.measure_load()
             app = client.deployment.app
         inspection.check_stored(measured, data, app, began_ms=began_ms, committed=run_of.committed)
-        inspection.check_outcomes(measured, run_of.asked)
-        inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=run_of.all_ended)
+        measured.require(run_of.all_ended, STILL_OPEN)
         if not plan.kill:
             measured.figures |= {"start_s": start_s, "log_open_s": _log_open_s(data)}
             inspection.check_transport(measured, data, began_ms)
@@ -85,7 +76,7 @@ def metered(
     meter.end_clients()
     all_ended = wait_until_finished(place_at(client.deployment.data_dir), END_WAIT_S_MAX)
     measured, after = summary(tally, meter.stop()), MetricsWindow.between((), statuses())
-    inspection.check_all_ended(measured, END_WAIT_S_MAX, all_ended=all_ended)
+    measured.require(all_ended, STILL_OPEN)
     for name in counters:
         increase = (after.total(name) or 0) - (before.total(name) or 0)
         measured.figures[f"{name}_per_order"] = increase / max(measured.orders, 1)
@@ -99,25 +90,27 @@ class _Run:
         self._client, self._plan, self._data = client, plan, data
         self._workload = orders.workload_of(plan)
         self._statuses = partial(client.deployment.statuses, STATUS_S)
-        self.asked, self.all_ended = plan.orders, True
+        self.all_ended = True
         self.committed = orders.warm_up(client, self._workload, plan)
         self._wait_until_ended()
 
     def measure_load(self) -> Measured:
         plan, client = self._plan, self._client
         before, meter = self._look(), Meter(self._statuses)
-        processes = ProcessMeter({RAY: daemons(client.deployment.server_pids().values())})
-        tally = orders.measure(client, self._workload, plan, progress=lambda *_: meter.sample())
-        cost = processes.cost(orders.counts_of(tally)[0])
+        daemons = inspection.daemons(client.deployment.server_pids().values())
+        of_ray = Meter(lambda: daemons)
+        tally = orders.measure(client, self._workload, plan, lambda *_: meter.sample())
+        ray_cost = of_ray.stop().us_per_order(tally.orders.decided).get(RAY, 0.0)
         # The actors' work after the last outcome is part of the cost; the client only waits
+        meter.end_clients()
         self._wait_until_ended()
         measured = summary(tally, meter.stop())
         self.committed += measured.committed
-        self.asked = orders.expected_outcomes(plan, tally)
+        inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
         after = self._look()
-        measured.cpu_us_per_order[CLIENT] = cost[CLIENT]
-        measured.figures["ray_cpu_us_per_order"] = cost[RAY]
-        measured.figures |= figures(before, after, measured.orders) | memory(after, "rss_mb")
+        measured.figures["ray_cpu_us_per_order"] = ray_cost
+        measured.figures |= inspection.figures(before, after, measured.orders)
+        measured.figures |= memory(after, "rss_mb")
         if plan.further:
             measured.figures |= self._further(after)
         return measured
@@ -140,6 +133,7 @@ class _Run:
         rest_s = time.time()
         measured = summary(tally, meter.stop())
         self.committed += measured.committed
+        inspection.check_outcomes(measured, self._plan.orders)
         served_s = served_again(self._data, killed_s)
         measured.figures |= {
             "open_at_kill": float(self._plan.orders),
@@ -158,7 +152,7 @@ class _Run:
         plan = self._plan
         first = plan.warm_up + orders.arriving(plan)
         tally = orders.place(self._client, self._workload, first, plan.further, plan.concurrency)
-        self.committed += orders.counts_of(tally)[1]
+        self.committed += tally.orders.committed
         self._wait_until_ended()
         after = self._look()
         grown = {f"rss_growth.{name}": after.rss[name] / rss for name, rss in before.rss.items()}
@@ -170,7 +164,7 @@ class _Run:
         return orders.place(self._client, self._workload, first, count, count), time.time()
 
     def _look(self) -> Snapshot:
-        return look(self._statuses(), self._data, self._client.deployment.app)
+        return inspection.look(self._statuses(), self._data, self._client.deployment.app)
 
     def _wait_until_ended(self) -> None:
         self.all_ended &= wait_until_finished(DataDirectory(self._data), END_WAIT_S_MAX)
@@ -184,14 +178,9 @@ class _Run:
 
 
 def summary(tally: Tally, usage: Usage) -> Measured:
-    count, _ = orders.counts_of(tally)
-    cost = {role: seconds * 1e6 / max(count, 1) for role, seconds in sorted(usage.cpu_s.items())}
-    # Moved to the end
-    cost[CLIENT] = cost.pop(CLIENT)
-    measured = orders.summarize(tally, cost)
+    measured = orders.summarize(tally, usage.us_per_order(tally.orders.decided))
     measured.notes += usage.notes
-    measured.figures["repeats_per_order"] = tally.repeats / max(count, 1)
-    measured.figures |= orders.lateness_ms(tally)
+    measured.figures["repeats_per_order"] = tally.repeats / max(measured.orders, 1)
     return measured
 
 

@@ -2,16 +2,23 @@
 
 import asyncio
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from hashlib import blake2b
-from typing import Any, Self
+from typing import Any
 
 import uvloop
 
+from benchmarks import orders
+from benchmarks.inspection import check_outcomes
+from benchmarks.run_plan import Measured, Plan
+from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import unreachable_error
 
+REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
 # Functions that run one order: key and input to the code of an abort, "" if it committed
 PlaceAsync = Callable[[str, dict[str, Any]], Awaitable[str]]
 Place = Callable[[str, dict[str, Any]], str]
@@ -24,15 +31,10 @@ class AsyncPort:
         self._sagas = sagas
         self._loop = uvloop.new_event_loop()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._thread = threading.Thread(
-            target=self._loop.run_forever, name="bench-client", daemon=True
-        )
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
@@ -49,11 +51,9 @@ class AsyncPort:
 
     async def _run(self, handle: Handle, saga: str, data: Any) -> None:
         try:
-            code = await self._sagas[saga](handle.key, data)
-        except Exception as error:  # noqa: BLE001 - whatever the other system raises, the outcome is unknown
-            _fail(handle, error)
-        else:
-            _settle(handle, code)
+            _settle(handle, await self._sagas[saga](handle.key, data))
+        except Exception as error:  # noqa: BLE001 - whatever it raises, the outcome is unknown
+            handle.settle(None, unreachable_error(repr(error)))
 
 
 class ThreadedPort:
@@ -61,10 +61,7 @@ class ThreadedPort:
         self._sagas = sagas
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="bench")
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._pool.shutdown()
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
@@ -74,11 +71,30 @@ class ThreadedPort:
 
     def _run(self, handle: Handle, saga: str, data: Any) -> None:
         try:
-            code = self._sagas[saga](handle.key, data)
-        except Exception as error:  # noqa: BLE001 - whatever the other system raises, the outcome is unknown
-            _fail(handle, error)
-        else:
-            _settle(handle, code)
+            _settle(handle, self._sagas[saga](handle.key, data))
+        except Exception as error:  # noqa: BLE001 - whatever it raises, the outcome is unknown
+            handle.settle(None, unreachable_error(repr(error)))
+
+
+def measure(
+    port: AsyncPort | ThreadedPort,
+    plan: Plan,
+    adds_up: Callable[[int], bool],
+    start_meter: Callable[[], Callable[[], Usage]],
+) -> Measured:
+    """Warm up and measure; `adds_up` checks the books for a number of committed orders.
+
+    `start_meter` is called after the warm-up, and returns the function that stops the CPU meter.
+    """
+    workload = orders.workload_of(plan)
+    with closing(port):
+        warm = orders.warm_up(port, workload, plan)
+        stop_meter = start_meter()
+        tally = orders.measure(port, workload, plan)
+        measured = orders.summarize(tally, stop_meter().us_per_order(tally.orders.decided))
+    measured.require(adds_up(warm + measured.committed), "the services' balances do not add up")
+    check_outcomes(measured, orders.expected_outcomes(plan, tally))
+    return measured
 
 
 def _no_cancel(handle: Handle) -> Handle:
@@ -88,11 +104,6 @@ def _no_cancel(handle: Handle) -> Handle:
 def _settle(handle: Handle, code: str) -> None:
     kind = OutcomeKind.ABORTED if code else OutcomeKind.COMMITTED
     handle.settle(Outcome(handle.key, handle.key, kind, code), None)
-
-
-def _fail(handle: Handle, error: Exception) -> None:
-    problem = f"{type(error).__name__}: {error}"
-    handle.settle(None, unreachable_error(problem))
 
 
 Lines = Sequence[Mapping[str, Any]]
@@ -114,9 +125,8 @@ class Stock:
         units: dict[str, int] = {}
         for line in lines:
             units[line["sku"]] = units.get(line["sku"], 0) + line["quantity"]
-        if order_id in self._sold or any(
-            self._on_hand.get(sku, 0) < quantity for sku, quantity in units.items()
-        ):
+        is_short = any(self._on_hand.get(sku, 0) < quantity for sku, quantity in units.items())
+        if is_short or order_id in self._sold:
             return False
         for sku, quantity in units.items():
             self._on_hand[sku] -= quantity
@@ -135,15 +145,13 @@ class Stock:
 
 class Money:
     def __init__(self) -> None:
-        self._balance: dict[str, int] = {}
+        self._balance: Counter[str] = Counter()
         self._deposited = 0
         self._paid: dict[str, tuple[str, int]] = {}
 
     def deposit(self, lines: Lines) -> None:
         for line in lines:
-            self._balance[line["account"]] = (
-                self._balance.get(line["account"], 0) + line["amount_minor"]
-            )
+            self._balance[line["account"]] += line["amount_minor"]
             self._deposited += line["amount_minor"]
 
     def charge(self, order_id: str, account: str, amount_minor: int) -> bool:
@@ -173,9 +181,8 @@ class Parcels:
         """Ship an order; return the tracking number, or "" without a country."""
         if order_id in self._tracking or not country:
             return ""
-        self._tracking[order_id] = (
-            f"T{blake2b(order_id.encode(), digest_size=6).hexdigest().upper()}"
-        )
+        digest = blake2b(order_id.encode(), digest_size=6).hexdigest()
+        self._tracking[order_id] = f"T{digest.upper()}"
         return self._tracking[order_id]
 
     def adds_up(self, orders: int) -> bool:
@@ -187,10 +194,8 @@ class Outbox:
         self._messages: dict[str, tuple[str, str]] = {}
 
     def send(self, order_id: str, email: str, tracking: str) -> None:
-        self._messages[order_id] = (
-            email,
-            f"Order {order_id} is confirmed, tracking number {tracking}",
-        )
+        text = f"Order {order_id} is confirmed, tracking number {tracking}"
+        self._messages[order_id] = (email, text)
 
     def adds_up(self, orders: int) -> bool:
         return len(self._messages) == orders

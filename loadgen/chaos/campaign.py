@@ -23,7 +23,7 @@ from rich.console import Console
 
 from raytx.actors.service import Service
 from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
-from raytx.loadgen.chaos.find_processes import Targets
+from raytx.loadgen.chaos.find_processes import Targets, require_unused
 from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.options import ChaosOptions
@@ -35,7 +35,7 @@ from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.settings import Settings, make_settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
+from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -361,12 +361,7 @@ def _directories(options: ChaosOptions, stack: ExitStack) -> tuple[Path, Path]:
         return disk / "data", temporary("raytx-history-")
     if options.data is None:
         return temporary("raytx-chaos-") / "data", temporary("raytx-history-")
-    if place_at(options.data).running() is not None:
-        raise DefiniteError(
-            ErrorCode.DATA_DIR_IN_USE,
-            f"a deployment runs on {options.data}, and chaos needs one of its own: "
-            "name another directory",
-        )
+    require_unused(options.data, "chaos")
     histories = options.data.absolute().with_name(f"{options.data.name}-history")
     histories.mkdir(exist_ok=True)
     return options.data, histories

@@ -9,7 +9,7 @@ import threading
 import time
 import zlib
 from collections import Counter, deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -22,13 +22,13 @@ from raytx.loadgen.clients.history import Call, HistoryWriter, RecordedClient
 from raytx.loadgen.workloads.appends import Appends
 from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
-from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, SeedDataFeed, Work, Workload
+from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, SeedDataFeed, Work, Workload
 from raytx.orchestrator.checkers.list_append import FLOW, SIDES
 from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import AnswerHandle, Handle
 from raytx.orchestrator.core.ids import partition_of_key
-from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.errors import RaytxError
 
 BASKETS = 10_000
 # Reserved orders, each of which is placed once, right after a kill
@@ -131,22 +131,18 @@ def scarce_seed_inputs(workload: Workload) -> list[dict[str, Any]]:
     return inputs
 
 
-class EndlessFeed:
-    """A `Feed` of the orders from `first` on, without the probes, until `draining` is set."""
+class EndlessFeed(Feed):
+    """The orders from `first` on, without the probes, until `draining` is set."""
 
     def __init__(self, workload: ChaosWorkload, first: int) -> None:
+        super().__init__(workload.work, self._until_drained(workload.orders - PROBES))
         self.next, self.draining = first, False
         self._settled: deque[tuple[int, str, str]] = deque()
-        self._workload, self._end = workload, workload.orders - PROBES
 
-    def take(self) -> Work | None:
-        if self.draining or self.next >= self._end:
-            return None
-        self.next += 1
-        return self._workload.work(self.next - 1)
-
-    def again(self, number: int) -> Work:
-        return self._workload.work(number)
+    def _until_drained(self, end: int) -> Iterator[int]:
+        while self.next < end and not self.draining:
+            self.next += 1
+            yield self.next - 1
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
         self._settled.append((number, answer.name, code))
@@ -248,10 +244,8 @@ class ChaosClient:
     def _on_signalled(self, number: int, sent: AnswerHandle[str]) -> None:
         try:
             self._history.ok(number, sent.answer(timeout_s=0))
-        except DefiniteError as error:
-            self._history.fail(number, error.code)
         except RaytxError as error:
-            self._history.unknown(number, error.code)
+            self._history.raised(number, error)
 
     def _submit(self, saga: str, data: Any, key: str) -> Handle:
         began_ns = time.monotonic_ns()

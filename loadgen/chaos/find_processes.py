@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 
 from raytx.orchestrator.deploy.leftovers import processes_of_head
-from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive, wait_for_end
@@ -103,6 +103,12 @@ class Targets:
                 return True
             time.sleep(POLL_S * 10)
         return False
+
+
+def require_unused(data: Path, user: str) -> None:
+    if place_at(data).running() is not None:
+        problem = f"a deployment runs on {data}, and {user} needs one of its own"
+        raise DefiniteError(ErrorCode.DATA_DIR_IN_USE, f"{problem}: name another directory")
 
 
 def send(process: ProcessId, number: signal.Signals) -> bool:

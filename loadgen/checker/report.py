@@ -42,6 +42,10 @@ class Invariant(StrEnum):
 _SEVERITY: Final = {invariant: rank for rank, invariant in enumerate(Invariant)}
 
 
+def verdict(what: str, *, ok: bool) -> str:
+    return f"[bold green]{what} ok[/bold green]" if ok else f"[bold red]{what} FAILED[/bold red]"
+
+
 class Violation(msgspec.Struct, frozen=True):
     """One violation of an invariant, `about` a transaction, key, SKU, account or file.
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
-from typing import Final, Protocol, Self
+from typing import Final
 
 from raytx.loadgen.clients.arrival_file import read_recorded
 from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
@@ -22,30 +22,6 @@ ARRIVALS_MAX: Final = 50_000_000
 _SEED_STEP: Final = 1_000_003
 
 
-class Schedule(Protocol):
-    @property
-    def rate_per_s(self) -> float:
-        """Return the mean number of arrivals per second."""
-
-    @property
-    def duration_s(self) -> float:
-        """Return the seconds in which transactions arrive; those in flight then are awaited."""
-
-    @property
-    def expected(self) -> int:
-        """Return how many transactions to prepare: an upper bound of the arrivals."""
-
-    @property
-    def notes(self) -> Sequence[str]:
-        """Return assumptions that were made when the arrivals were read, for the user."""
-
-    def offsets(self) -> Iterator[int]:
-        """Yield the arrivals in ns from the start, rising; the same at every call."""
-
-    def share(self, index: int, of: int) -> Self:
-        """Return the part for one of several processes, from 0; the parts add up to the whole."""
-
-
 @dataclass(frozen=True, slots=True)
 class Arrivals:
     """Poisson arrivals at a mean rate."""
@@ -53,6 +29,7 @@ class Arrivals:
     rate_per_s: float
     duration_s: float
     seed: int = 1
+    notes: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         if not (0 < self.rate_per_s <= RATE_MAX and 0 < self.duration_s <= SECONDS_MAX):
@@ -64,15 +41,12 @@ class Arrivals:
 
     @property
     def expected(self) -> int:
-        """Return the mean plus six standard deviations."""
+        """Return an upper bound of the arrivals: the mean plus six standard deviations."""
         mean = self.rate_per_s * self.duration_s
         return int(mean + 6 * mean**0.5) + 1
 
-    @property
-    def notes(self) -> Sequence[str]:
-        return ()
-
     def offsets(self) -> Iterator[int]:
+        """Yield the arrivals in ns from the start, rising; the same at every call."""
         draw, rate_per_s = random.Random(self.seed), self.rate_per_s
         end_ns = int(self.duration_s * NS)
         at_ns = int(draw.expovariate(rate_per_s) * NS)
@@ -81,7 +55,7 @@ class Arrivals:
             at_ns += int(draw.expovariate(rate_per_s) * NS)
 
     def share(self, index: int, of: int) -> Arrivals:
-        """Poisson processes add up to one with the sum of their rates."""
+        """Return the part of one process: Poisson processes add up to one with their total rate."""
         if of == 1:
             return self
         return Arrivals(self.rate_per_s / of, self.duration_s, self.seed + _SEED_STEP * (index + 1))
@@ -135,6 +109,9 @@ class ArrivalTrace:
             ]
             for at_ns in sorted(exact + drawn):
                 yield int(at_ns * scale)
+
+
+Schedule = Arrivals | ArrivalTrace
 
 
 def read_arrivals(

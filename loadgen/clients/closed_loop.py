@@ -1,99 +1,40 @@
 """A closed loop: a fixed number of transactions in flight; the end of one starts the next.
 
 There is no task per transaction. Outcomes arrive on the client's own thread, which also submits the
-next transactions; the thread that called `run` only handles retries, milestones, progress and
-timeouts.
+next transactions; the thread that called `run` only handles retries, progress and timeouts.
 """
 
 import heapq
-import threading
 import time
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
 
-from raytx.loadgen.clients.measurements import (
-    AT_ONCE,
-    NS,
-    TICK_S,
-    Flight,
-    Progress,
-    Recorder,
-    Tally,
-    Times,
-    Watch,
-)
-from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
-from raytx.orchestrator.client.handle import Outcome
+from raytx.loadgen.clients.loop import TICK_S, Flight, Loop, Pending
+from raytx.loadgen.clients.measurements import NS, Tally
+from raytx.loadgen.workloads.workload import Answer, Work
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RefusedForNowError
 
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 2.0
 
 
-class Pending(Protocol):
-    def outcome(self, timeout_s: float | None = None) -> Outcome:
-        """Return the outcome, or raise what the client raises."""
+@dataclass(eq=False, kw_only=True)
+class Driver(Loop):
+    """Keeps `concurrency` transactions in flight; `watch` is called on the client's thread."""
 
-    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Call `callback(self)` once there is an outcome, at once if there is one."""
+    concurrency: int
 
-
-class Port(Protocol):
-    def submit(self, saga: str, data: Any, *, key: str) -> Pending:
-        """Submit a transaction without waiting for its outcome."""
-
-
-@dataclass(frozen=True, slots=True)
-class Milestone:
-    """An action for the thread that called `run`, once `at` transactions have ended."""
-
-    at: int
-    act: Callable[[], None]
-
-
-class Driver:
-    """Places the transactions of one feed through one client.
-
-    A transaction counts as unknown after `patience_s` without an outcome. Latencies are recorded
-    only for the sagas in `orders_are`. `watch` is called on the client's thread.
-    """
-
-    def __init__(
-        self,
-        port: Port,
-        feed: Feed,
-        *,
-        concurrency: int,
-        patience_s: float,
-        times: Times = AT_ONCE,
-        orders_are: frozenset[str] = frozenset({PLACE_ORDER}),
-        milestones: Sequence[Milestone] = (),
-        watch: Watch | None = None,
-        progress: Progress | None = None,
-    ) -> None:
-        self._port, self._feed, self._concurrency = port, feed, concurrency
-        self._milestones = sorted(milestones, key=lambda milestone: milestone.at, reverse=True)
-        self._times, self._watch = times, watch
-        self._recorder = Recorder(orders_are, patience_s, progress)
-        self._lock, self._flights = self._recorder.lock, self._recorder.flights
-        self._wake = threading.Event()
+    def __post_init__(self) -> None:
+        super().__post_init__()
         # Retries so far, by transaction in flight
         self._retries: dict[int, int] = {}
         self._due: list[tuple[float, int]] = []
-        self._done = 0
         self._pumping = self._over = self._feed_ended = False
         self._failure: BaseException | None = None
 
-    @property
-    def begin_ns(self) -> int:
-        return self._recorder.begin_ns
-
     def run(self) -> Tally:
         """Run until the feed or the duration ends; an error of the feed ends the run."""
-        recorder = self._recorder
-        recorder.begin(self._times)
+        self._begin(self.times)
         try:
             self._pump()
             while not self._over:
@@ -104,20 +45,18 @@ class Driver:
             # After an interrupt too, an outcome must not start the next transaction
             self._over = True
         # Time spent waiting for transactions that hang is part of the measured time
-        end_ns = min(recorder.ended_ns, recorder.stop_ns) if self._feed_ended else recorder.stop_ns
-        tally = recorder.finish(end_ns)
+        end_ns = min(self._ended_ns, self._stop_ns) if self._feed_ended else self._stop_ns
+        tally = self._finish(end_ns)
         if self._failure is not None:
             raise self._failure
         return tally
 
     def _handle_events(self) -> None:
-        while self._milestones and self._done >= self._milestones[-1].at:
-            self._milestones.pop().act()
         self._retry_due()
-        # Milestones and retries also wake this thread between two ticks
-        if self._recorder.tick():
+        # Retries also wake this thread between two ticks
+        if self._tick():
             self._give_up_overdue()
-            self._recorder.report()
+            self._report()
 
     def _pump(self) -> None:
         """Submit until enough transactions are in flight.
@@ -134,10 +73,10 @@ class Driver:
     def _next(self) -> Work | None:
         with self._lock:
             work, now_ns = None, time.perf_counter_ns()
-            has_room = len(self._flights) < self._concurrency
-            if has_room and not self._over and now_ns < self._recorder.stop_ns:
+            has_room = len(self._flights) < self.concurrency
+            if has_room and not self._over and now_ns < self._stop_ns:
                 try:
-                    work = self._feed.take()
+                    work = self.feed.take()
                     self._feed_ended = work is None
                 except BaseException as error:  # noqa: BLE001 - `run` raises it
                     self._fail(error)
@@ -146,12 +85,12 @@ class Driver:
                 if not self._flights:
                     self._end()
             else:
-                self._recorder.start(work, now_ns)
+                self._start(work, now_ns)
             return work
 
     def _submit(self, work: Work) -> None:
         try:
-            handle = self._port.submit(work.saga, work.input, key=work.key)
+            handle = self.port.submit(work.saga, work.input, key=work.key)
             handle.add_done_callback(partial(self._on_done, work.number))
         except (RefusedForNowError, IndefiniteError) as error:
             self._retry_later(work.number, error)
@@ -172,23 +111,20 @@ class Driver:
         else:
             answer = Answer.COMMITTED if outcome.committed else Answer.ABORTED
             flight = self._settle(number, answer, outcome.code, ended_ns)
-        if self._watch is not None and flight is not None:
-            self._watch(flight.key, flight.began_ns, ended_ns)
+        if self.watch is not None and flight is not None:
+            self.watch(flight.key, flight.began_ns, ended_ns)
         self._pump()
 
     def _settle(self, number: int, answer: Answer, code: str, ended_ns: int) -> Flight | None:
         with self._lock:
-            flight = self._recorder.settle(number, answer, code, ended_ns)
+            flight = self._record(number, answer, code, ended_ns)
             if flight is None:
                 return None
             self._retries.pop(number, None)
-            self._done += 1
             try:
-                self._feed.settle(number, answer, code)
+                self.feed.settle(number, answer, code)
             except BaseException as error:  # noqa: BLE001 - `run` raises it
                 self._fail(error)
-            if self._milestones and self._done >= self._milestones[-1].at:
-                self._wake.set()
             return flight
 
     def _retry_later(self, number: int, error: RefusedForNowError | IndefiniteError) -> None:
@@ -199,7 +135,7 @@ class Driver:
             retries = self._retries.get(number, 0)
             self._retries[number] = retries + 1
             backoff_s = min(RETRY_S_MIN * 2 ** min(retries, 10), RETRY_S_MAX)
-            self._recorder.tally.repeats += 1
+            self.tally.repeats += 1
             heapq.heappush(self._due, (time.monotonic() + max(asked_s, backoff_s), number))
             # The thread already waits for the first retry, so only an earlier one wakes it
             if self._due[0][1] == number:
@@ -211,14 +147,14 @@ class Driver:
                 if not self._due or self._due[0][0] > time.monotonic() or self._over:
                     return
                 _, number = heapq.heappop(self._due)
-                work = self._feed.again(number) if number in self._flights else None
+                work = self.feed.work(number) if number in self._flights else None
             if work is not None:
                 self._submit(work)
                 self._pump()
 
     def _give_up_overdue(self) -> None:
         now_ns = time.perf_counter_ns()
-        overdue = self._recorder.overdue(now_ns)
+        overdue = self._overdue(now_ns)
         for number in overdue:
             self._settle(number, Answer.UNKNOWN, ErrorCode.PENDING, now_ns)
         if overdue:

@@ -6,12 +6,13 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import psutil
 
 CLIENT = "client"
+Statuses = Sequence[Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,9 @@ class Usage:
     samples: list[Sample] = field(default_factory=list)
     deaths: list[tuple[int, str]] = field(default_factory=list)
 
+    def us_per_order(self, orders: int) -> dict[str, float]:
+        return {role: cpu_s * 1e6 / max(orders, 1) for role, cpu_s in sorted(self.cpu_s.items())}
+
 
 @dataclass(slots=True)
 class _Watched:
@@ -44,11 +48,20 @@ class _Watched:
     name: str
     process: psutil.Process
     # CPU that it had used when it was first seen
-    start_s: float
-    last_s: float
-    gone: bool = False
-    # Whether its CPU is no longer counted
-    ended: bool = False
+    start_s: float = 0.0
+    last_s: float = 0.0
+    is_counted: bool = True
+
+    def read(self) -> bool:
+        """Update its CPU time; return False once, when it is found dead."""
+        if self.is_counted:
+            try:
+                times = self.process.cpu_times()
+            except (psutil.NoSuchProcess, psutil.AccessDenied):
+                self.is_counted = False
+                return False
+            self.last_s = times.user + times.system
+        return True
 
 
 class Meter:
@@ -57,24 +70,20 @@ class Meter:
     `statuses` returns the status of every actor. It is also called on the meter's own thread.
     """
 
-    def __init__(self, statuses: Callable[[], Sequence[Mapping[str, Any]]]) -> None:
-        self._statuses = statuses
+    def __init__(self, statuses: Callable[[], Statuses]) -> None:
+        self._statuses, self._usage = statuses, Usage()
         # Its thread starts with the first actor that is gone
         self._executor = ThreadPoolExecutor(1, "raytx-meter")
-        self._requested: Future[Sequence[Mapping[str, Any]]] | None = None
+        self._requested: Future[Statuses] | None = None
         self._watched: dict[int, _Watched] = {}
         self._missing: set[str] = set()
-        self._notes: list[str] = []
-        self._samples: list[Sample] = []
-        self._deaths: list[tuple[int, str]] = []
         # Number of restarted processes
         self.recovered = 0
         psutil.cpu_percent()
         first = statuses()
         self._restarts = _restarts(first)
-        self._watch(first, from_birth=False)
-        self._watch([{"role": CLIENT, "name": CLIENT, "pid": os.getpid()}], from_birth=False)
-        self._samples.append(Sample(time.perf_counter_ns(), self._spent(), 0.0))
+        self._watch([*first, status_of(CLIENT, CLIENT, os.getpid())], from_birth=False)
+        self._usage.samples.append(Sample(time.perf_counter_ns(), self._spent(), 0.0))
 
     def sample(self) -> None:
         """Read the CPU times; while a process is gone, look for its successor.
@@ -83,43 +92,32 @@ class Meter:
         requested in the background and used at a later call. The CPU time of a successor counts
         from its start.
         """
-        for watched in self._counted():
-            if not _read(watched):
+        for watched in self._watched.values():
+            if not watched.read():
                 self._missing.add(watched.name)
-                self._deaths.append((time.perf_counter_ns(), watched.name))
+                self._usage.deaths.append((time.perf_counter_ns(), watched.name))
         self._take_statuses()
         if self._missing and self._requested is None:
             self._requested = self._executor.submit(self._statuses)
-        self._samples.append(
-            Sample(time.perf_counter_ns(), self._spent(), psutil.cpu_percent() / 100)
-        )
+        busy = psutil.cpu_percent() / 100
+        self._usage.samples.append(Sample(time.perf_counter_ns(), self._spent(), busy))
 
     def end_clients(self) -> None:
         """Stop counting clients: after the last outcome they only wait for the deployment."""
-        for watched in self._counted():
+        for watched in self._watched.values():
             if watched.role == CLIENT:
-                _read(watched)
-                watched.ended = True
+                watched.read()
+                watched.is_counted = False
 
     def stop(self) -> Usage:
         self._executor.shutdown()
         self._take_statuses()
-        for watched in self._counted():
-            _read(watched)
+        for watched in self._watched.values():
+            watched.read()
         last = self._statuses()
         self._watch(last, from_birth=True)
-        return Usage(
-            self._spent(),
-            max(0, _restarts(last) - self._restarts),
-            self._notes,
-            self._samples,
-            self._deaths,
-        )
-
-    def _counted(self) -> list[_Watched]:
-        return [
-            watched for watched in self._watched.values() if not watched.gone and not watched.ended
-        ]
+        restarts = max(0, _restarts(last) - self._restarts)
+        return replace(self._usage, cpu_s=self._spent(), restarts=restarts)
 
     def _take_statuses(self) -> None:
         if self._requested is not None and self._requested.done():
@@ -132,7 +130,7 @@ class Meter:
             cpu_s[watched.role] += watched.last_s - watched.start_s
         return cpu_s
 
-    def _watch(self, statuses: Sequence[Mapping[str, Any]], *, from_birth: bool) -> None:
+    def _watch(self, statuses: Statuses, *, from_birth: bool) -> None:
         here = socket.gethostname()
         for status in statuses:
             pid, role, name = status["pid"], status["role"], status["name"]
@@ -143,10 +141,10 @@ class Meter:
                 self._missing.discard(name)
                 continue
             try:
-                watched = _Watched(role, name, psutil.Process(pid), 0.0, 0.0)
+                watched = _Watched(role, name, psutil.Process(pid))
             except psutil.NoSuchProcess:
                 continue
-            if _read(watched):
+            if watched.read():
                 watched.start_s = 0.0 if from_birth else watched.last_s
                 self._watched[pid] = watched
                 self._missing.discard(name)
@@ -158,19 +156,14 @@ class Meter:
                     )
 
     def _note(self, note: str) -> None:
-        if note not in self._notes:
-            self._notes.append(note)
+        if note not in self._usage.notes:
+            self._usage.notes.append(note)
 
 
-def _read(watched: _Watched) -> bool:
-    try:
-        times = watched.process.cpu_times()
-    except (psutil.NoSuchProcess, psutil.AccessDenied):
-        watched.gone = True
-        return False
-    watched.last_s = times.user + times.system
-    return True
+def status_of(role: str, name: str, pid: int | None) -> dict[str, Any]:
+    """Return the status of a process that is not an actor, for a meter."""
+    return {"role": role, "name": name, "pid": pid, "restarts": 0}
 
 
-def _restarts(statuses: Sequence[Mapping[str, Any]]) -> int:
+def _restarts(statuses: Statuses) -> int:
     return sum(status["restarts"] or 0 for status in statuses)

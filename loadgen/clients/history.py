@@ -17,22 +17,22 @@ import itertools
 import tempfile
 import threading
 import time
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
+from sys import intern
 from typing import Any, Self
 
 import msgspec
 
-from raytx.loadgen.clients.closed_loop import Pending
+from raytx.loadgen.clients.loop import Pending
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle
-from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
+from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 
 HISTORY_SCHEMA = 1
 BUFFERED_LINES_MAX = 512
@@ -225,13 +225,14 @@ class HistoryWriter:
     def unknown(self, number: int, code: str = "") -> None:
         self._add(Unknown(*_now(), number=number, code=code))
 
+    def raised(self, number: int, error: RaytxError) -> None:
+        (self.fail if isinstance(error, DefiniteError) else self.unknown)(number, error.code)
+
     def done(self, number: int, handle: Pending, *, with_results: bool = False) -> None:
         try:
             outcome = handle.outcome(timeout_s=0)
-        except DefiniteError as error:
-            self.fail(number, error.code)
         except RaytxError as error:
-            self.unknown(number, error.code)
+            self.raised(number, error)
         else:
             if outcome.committed:
                 has_results = with_results and outcome.has_results
@@ -239,17 +240,8 @@ class HistoryWriter:
             else:
                 self.fail(number, outcome.code, outcome.transaction)
 
-    def read(
-        self,
-        service: str,
-        *,
-        held: Mapping[str, dict[str, int]],
-        books: Mapping[str, dict[str, int]],
-        phases: Mapping[str, str],
-    ) -> None:
-        self._add(
-            Read(*_now(), service=service, held=dict(held), books=dict(books), phases=dict(phases))
-        )
+    def read(self, service: str, **seen: Any) -> None:
+        self._add(Read(*_now(), service=service, **seen))
 
     def snapshot(self, began_us: int, sequence: int, answers: list[QueryAnswer]) -> None:
         self._add(Snapshot(*_now(), began_us=began_us, sequence=sequence, answers=answers))
@@ -274,10 +266,8 @@ class HistoryWriter:
         line = self._encode(event)
         with self._lock:
             self._lines.append(line)
-            if (
-                len(self._lines) >= BUFFERED_LINES_MAX
-                or event.mono_us - self._flushed_us > FLUSH_US
-            ):
+            is_due = event.mono_us - self._flushed_us > FLUSH_US
+            if is_due or len(self._lines) >= BUFFERED_LINES_MAX:
                 self._flushed_us = event.mono_us
                 self._flush()
 
@@ -297,91 +287,74 @@ def read_history(paths: Iterable[Path]) -> History:
     """
     history = History()
     for path in paths:
-        reading = _Reading(history)
-        reading.take(_lines(path))
-        reading.end()
+        _read_file(path, history)
     return history
 
 
-class _Reading:
-    def __init__(self, history: History) -> None:
-        self._history = history
-        self._process = ""
-        self._open: dict[int, Operation] = {}
-        self._texts: dict[str, str] = {}
+def _read_file(path: Path, history: History) -> None:
+    process, begun = "", dict[int, Operation]()
+    for line in _lines(path):
+        match line:
+            case Opened():
+                history.killed += [process] if process else []
+                process, begun = line.process, {}
+            case Closed():
+                process = ""
+            case Invoke():
+                begun[line.number] = operation = _begin(process, line)
+                is_signal = line.call is Call.SIGNAL
+                (history.signals if is_signal else history.operations).append(operation)
+            case Read():
+                history.reads.append(line)
+            case Snapshot():
+                history.snapshots.append(line)
+            case Note():
+                history.notes.append(line)
+            case _ if line.number in begun:
+                _end(begun.pop(line.number), line)
+            case _:
+                message = f"history: operation {line.number} of {process!r} ends, but has not begun"
+                raise invalid_input(message)
+    history.killed += [process] if process else []
 
-    def end(self) -> None:
-        """End the current process: its open operations stay unknown."""
-        if self._process:
-            self._history.killed.append(self._process)
-        self._process, self._open = "", {}
 
-    def take(self, lines: Iterable[Line]) -> None:
-        for line in lines:
-            if isinstance(line, Opened):
-                self.end()
-                self._process = line.process
-            elif isinstance(line, Closed):
-                self._process = ""
-            elif isinstance(line, Invoke):
-                self._invoke(line)
-            elif isinstance(line, Read):
-                self._history.reads.append(line)
-            elif isinstance(line, Snapshot):
-                self._history.snapshots.append(line)
-            elif isinstance(line, Note):
-                self._history.notes.append(line)
-            else:
-                self._close(line)
+def _begin(process: str, line: Invoke) -> Operation:
+    operation = Operation(process, line.call, line.key, intern(line.saga), line.asked, line.wall_ms)
+    operation.invoked_us, operation.input = line.mono_us, line.input
+    return operation
 
-    def _invoke(self, line: Invoke) -> None:
-        saga = self._texts.setdefault(line.saga, line.saga)
-        operation = Operation(self._process, line.call, line.key, saga, line.asked, line.wall_ms)
-        operation.invoked_us, operation.input = line.mono_us, line.input
-        self._open[line.number] = operation
-        history = self._history
-        (history.signals if line.call is Call.SIGNAL else history.operations).append(operation)
 
-    def _close(self, line: Ok | Fail | Unknown) -> None:
-        operation = self._open.pop(line.number, None)
-        if operation is None:
-            raise invalid_input(
-                f"history: operation {line.number} of {self._process!r} ends, but has not begun"
-            )
-        operation.ended_ms, operation.ended_us = line.wall_ms, line.mono_us
-        if isinstance(line, Ok):
-            operation.outcome, operation.transaction = Answer.COMMITTED, line.transaction
-            operation.results = line.results
-            return
-        operation.code = self._texts.setdefault(line.code, line.code)
-        if isinstance(line, Fail):
-            operation.outcome = Answer.ABORTED if line.transaction else Answer.REJECTED
-            operation.transaction = line.transaction
+def _end(operation: Operation, line: Ok | Fail | Unknown) -> None:
+    operation.ended_ms, operation.ended_us = line.wall_ms, line.mono_us
+    if isinstance(line, Ok):
+        operation.outcome, operation.transaction = Answer.COMMITTED, line.transaction
+        operation.results = line.results
+        return
+    operation.code = intern(line.code)
+    if isinstance(line, Fail):
+        operation.outcome = Answer.ABORTED if line.transaction else Answer.REJECTED
+        operation.transaction = line.transaction
 
 
 def _lines(path: Path) -> Iterator[Line]:
     """Yield the events of a file; only the last line of a killed process may be torn."""
     decode = msgspec.json.Decoder(Line).decode
-    torn: Sequence[Any] = ()
+    torn = ""
     with path.open("rb") as file:
         for position, text in enumerate(file, 1):
             try:
                 line = decode(text)
-            except (msgspec.DecodeError, msgspec.ValidationError) as error:
-                _refuse_torn(path, torn)
-                torn = (position, error)
+            except msgspec.DecodeError as error:
+                if torn:
+                    raise invalid_input(torn) from None
+                torn = f"history: line {position} of {path} cannot be read: {error}"
                 continue
-            if not isinstance(line, Opened):
-                _refuse_torn(path, torn)
-            elif line.schema > HISTORY_SCHEMA:
+            if torn and not isinstance(line, Opened):
+                raise invalid_input(torn)
+            if isinstance(line, Opened) and line.schema > HISTORY_SCHEMA:
                 raise invalid_input(f"history: {path} has schema {line.schema}: upgrade")
-            torn = ()
+            torn = ""
             yield line
-
-
-def _refuse_torn(path: Path, torn: Sequence[Any]) -> None:
-    if torn:
-        raise invalid_input(f"history: line {torn[0]} of {path} cannot be read: {torn[1]}")
 
 
 def _ends_torn(path: Path) -> bool:
@@ -407,27 +380,17 @@ class RecordedClient:
     ) -> None:
         self._client, self.history, self._observed = client, history, observed
 
-    @property
-    def deployment(self) -> Deployment:
-        return self._client.deployment
-
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        asked = (
-            {CHECKED_FIELD: data[CHECKED_FIELD]}
-            if isinstance(data, dict) and CHECKED_FIELD in data
-            else None
-        )
+        is_checked = isinstance(data, dict) and CHECKED_FIELD in data
+        asked = {CHECKED_FIELD: data[CHECKED_FIELD]} if is_checked else None
         is_observed = saga in self._observed
         number = self.history.invoke(
             key, saga=saga, asked=asked, data=data if is_observed else None
         )
         try:
             handle = self._client.submit(saga, data, key=key)
-        except DefiniteError as error:
-            self.history.fail(number, error.code)
-            raise
-        except IndefiniteError as error:
-            self.history.unknown(number, error.code)
+        except RaytxError as error:
+            self.history.raised(number, error)
             raise
         # Registered before the driver's callback: the driver counts only outcomes that are recorded
         handle.add_done_callback(partial(self.history.done, number, with_results=is_observed))

@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from hdrh.histogram import HdrHistogram
 
-from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Work
+from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer
 
 NS: Final = 1_000_000_000
-# Interval of progress reports and of the search for overdue transactions
-TICK_S: Final = 0.5
-_TICK_NS: Final = int(TICK_S * NS)
-NEVER_NS: Final = 1 << 62
 LATENCY_US_MAX: Final = 3_600_000_000
 LATENCY_DIGITS: Final = 3
+PERCENTILES: Final = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 # As precise as a histogram of three digits: each value stays in its bucket, so nothing is lost
 _FINE_BITS: Final = 11
 # For the latencies by second: within 1 %, since less than 1 of 128 is cut off
@@ -42,6 +37,14 @@ class Counts:
             self.aborted_by_code[code] += times
         elif answer is Answer.REJECTED:
             self.rejected_by_code[code] += times
+
+    @property
+    def committed(self) -> int:
+        return self.outcomes[Answer.COMMITTED]
+
+    @property
+    def decided(self) -> int:
+        return self.committed + self.outcomes[Answer.ABORTED]
 
     def take(self, other: Counts) -> None:
         self.outcomes.update(other.outcomes)
@@ -81,23 +84,17 @@ class Tally:
     """
 
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
-    by_saga: dict[str, Counts] = field(default_factory=dict)
+    by_saga: defaultdict[str, Counts] = field(default_factory=lambda: defaultdict(Counts))
     latencies: HdrHistogram = field(
         default_factory=lambda: HdrHistogram(1, LATENCY_US_MAX, LATENCY_DIGITS)
     )
-    seconds: dict[int, Second] = field(default_factory=dict)
+    seconds: defaultdict[int, Second] = field(default_factory=lambda: defaultdict(Second))
     wall_s: float = 0.0
     window_s: float = 0.0
     ended_in_window: int = 0
     repeats: int = 0
     censored: int = 0
     lateness_us: Counter[int] = field(default_factory=Counter)
-
-    def of(self, saga: str) -> Counts:
-        found = self.by_saga.get(saga)
-        if found is None:
-            found = self.by_saga[saga] = Counts()
-        return found
 
     @property
     def orders(self) -> Counts:
@@ -112,7 +109,7 @@ class Tally:
 
     def record(self, latencies_us: array[int], second: int, *, warm: bool) -> None:
         """Record latencies under the second of their outcomes; in the totals only if `warm`."""
-        shown = self.second(second).latencies_us
+        shown = self.seconds[second].latencies_us
         for latency_us, times in Counter(
             [_rounded(value, _FINE_BITS) for value in latencies_us]
         ).items():
@@ -123,22 +120,22 @@ class Tally:
     def record_lateness(self, late_us: array[int]) -> None:
         self.lateness_us.update([_rounded(value, _FINE_BITS) for value in late_us])
 
-    def lateness_ms(self, percent: float) -> float:
-        """Return a percentile of the lateness of an open loop in ms; 0 in a closed loop."""
-        return _percentile_ms(self.lateness_us, percent)
+    def latency_ms(self) -> dict[str, float]:
+        """Return the percentiles of the latencies; zeros where nothing was measured."""
+        at = self.latencies.get_value_at_percentile
+        return {name: at(percent) / 1_000 for name, percent in PERCENTILES.items()}
 
-    def second(self, number: int) -> Second:
-        """Return one second of the run, counted from 0."""
-        found = self.seconds.get(number)
-        if found is None:
-            found = self.seconds[number] = Second()
-        return found
+    def lateness_ms(self) -> dict[str, float]:
+        """Return how late an open loop submitted after the intended arrivals; else nothing."""
+        late_us = self.lateness_us
+        found = {"p99": _percentile_ms(late_us, 99), "max": _percentile_ms(late_us, 100)}
+        return found if late_us else {}
 
     def for_progress(self) -> Tally:
         """Return a copy of the counts and the last two seconds, safe from the client's thread."""
         shown = Tally(self.orders_are, repeats=self.repeats)
         for saga, counts in self.by_saga.items():
-            shown.of(saga).take(counts)
+            shown.by_saga[saga].take(counts)
         last = max(self.seconds, default=0)
         for number in (last - 1, last):
             if second := self.seconds.get(number):
@@ -148,10 +145,10 @@ class Tally:
     def take(self, other: Tally) -> None:
         self.orders_are |= other.orders_are
         for saga, counts in other.by_saga.items():
-            self.of(saga).take(counts)
+            self.by_saga[saga].take(counts)
         self.latencies.add(other.latencies)
         for number, second in other.seconds.items():
-            mine = self.second(number)
+            mine = self.seconds[number]
             mine.outcomes.update(second.outcomes)
             mine.latencies_us.update(second.latencies_us)
             mine.in_flight += second.in_flight
@@ -192,99 +189,6 @@ class Times:
 
 
 AT_ONCE: Final = Times()
-
-
-class Flight(NamedTuple):
-    saga: str
-    key: str
-    began_ns: int
-
-
-class Recorder:
-    """Tracks a driver's transactions in flight and records their outcomes in a tally.
-
-    All times are by `time.perf_counter_ns`. A driver that settles transactions on the client's
-    thread holds `lock` while it does. The other methods belong to the thread that runs the driver.
-    """
-
-    def __init__(
-        self, orders_are: frozenset[str], patience_s: float, progress: Progress | None
-    ) -> None:
-        self.tally = Tally(orders_are)
-        self.flights: dict[int, Flight] = {}
-        self.lock = threading.Lock()
-        self.begin_ns = self.warm_ns = self.stop_ns = self.ended_ns = 0
-        self._patience_ns = int(patience_s * NS)
-        self._progress = progress
-        self._ticks = 0
-        # Latencies that are not in the tally yet, by second and by whether they are measured
-        self._latencies_us: defaultdict[tuple[int, bool], array[int]] = defaultdict(
-            lambda: array("q")
-        )
-
-    def begin(self, times: Times) -> None:
-        now_ns = time.perf_counter_ns()
-        self.begin_ns = self.ended_ns = now_ns if times.begin_ns is None else times.begin_ns
-        self.warm_ns = self.begin_ns + int(times.warm_up_s * NS)
-        self.stop_ns = (
-            NEVER_NS if times.duration_s is None else self.begin_ns + int(times.duration_s * NS)
-        )
-        time.sleep(max(0, self.begin_ns - now_ns) / NS)
-
-    def start(self, work: Work, at_ns: int) -> None:
-        self.flights[work.number] = Flight(work.saga, work.key, at_ns)
-
-    def settle(self, number: int, answer: Answer, code: str, ended_ns: int) -> Flight | None:
-        """Record an outcome; return None if the transaction was settled or given up before."""
-        flight = self.flights.pop(number, None)
-        if flight is None:
-            return None
-        tally, second = self.tally, self.second_at(ended_ns)
-        tally.of(flight.saga).add(answer, code)
-        tally.second(second).outcomes[answer] += 1
-        if answer is not Answer.UNKNOWN and ended_ns > self.ended_ns:
-            self.ended_ns = ended_ns
-        if flight.saga in tally.orders_are and answer is not Answer.REJECTED:
-            warm = flight.began_ns >= self.warm_ns
-            self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)
-            if answer is Answer.UNKNOWN:
-                # The wait counts as its latency: without it, every percentile would be too low
-                tally.censored += warm
-            else:
-                tally.ended_in_window += self.warm_ns <= ended_ns <= self.stop_ns
-        return flight
-
-    def second_at(self, at_ns: int) -> int:
-        return max(0, at_ns - self.begin_ns) // NS
-
-    def tick(self) -> bool:
-        before, self._ticks = self._ticks, (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
-        return self._ticks > before
-
-    def overdue(self, now_ns: int) -> list[int]:
-        oldest_ns = now_ns - self._patience_ns
-        with self.lock:
-            return [number for number, one in self.flights.items() if one.began_ns < oldest_ns]
-
-    def report(self) -> None:
-        # A tick on a full second belongs to the second that is ending
-        second = self.second_at(time.perf_counter_ns() - NS // 20)
-        with self.lock:
-            measured = dict(self._latencies_us)
-            self._latencies_us.clear()
-            in_flight = self.tally.second(second).in_flight = len(self.flights)
-            shown = self.tally.for_progress()
-        # Histograms are slow, so the client's thread must not wait for them
-        for (number, warm), latencies_us in measured.items():
-            self.tally.record(latencies_us, number, warm=warm)
-        if self._progress is not None:
-            self._progress(shown, in_flight)
-
-    def finish(self, window_end_ns: int) -> Tally:
-        self.report()
-        self.tally.wall_s = (self.ended_ns - self.begin_ns) / NS
-        self.tally.window_s = max(0, window_end_ns - self.warm_ns) / NS
-        return self.tally
 
 
 def sum_tallies(tallies: Iterable[Tally]) -> Tally:

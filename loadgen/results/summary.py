@@ -2,11 +2,11 @@
 
 import os
 import socket
-from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from rich.console import Group, RenderableType
 from rich.markup import escape
@@ -16,7 +16,7 @@ from rich.text import Text
 from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
-from raytx.loadgen.checker.report import CheckReport, Findings, Invariant
+from raytx.loadgen.checker.report import CheckReport, Findings, Invariant, verdict
 from raytx.loadgen.checker.serializability import SERIAL
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
 from raytx.loadgen.clients.measurements import NS, Counts, Second, Tally
@@ -40,7 +40,6 @@ SAMPLE_GAP_NS_MAX: Final = NS
 # Shortest part of a last second that is used: the kernel counts CPU time in 1/100 s
 LAST_NS_MIN: Final = NS // 10
 _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
-PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
 
 
 @dataclass(slots=True)
@@ -100,7 +99,7 @@ class Summary:
             "window_s": round(self.tally.window_s, 3),
             "orders_per_s": round(self.tally.orders_per_s, 1),
             "latency_ms": self.latency_ms(),
-            "lateness_ms": self.lateness_ms(),
+            "lateness_ms": self.tally.lateness_ms() or None,
             "latency_censored": self.tally.censored,
             "latency_histogram": self.tally.latencies.encode().decode(),
             "cpu_us_per_order": self.cpu_us_per_order(),
@@ -141,12 +140,12 @@ class Summary:
                 f"{self.tally.censored:,} measured orders had no outcome: their latency is the "
                 "time that was waited, so percentiles are lower bounds"
             )
-        late_ms = self.tally.lateness_ms(99)
-        if late_ms > max(LATE_MS_MAX, LATE_SHARE_MAX * self.latency_ms()["p99"]):
+        late_ms = self.tally.lateness_ms()
+        if late_ms.get("p99", 0) > max(LATE_MS_MAX, LATE_SHARE_MAX * self.latency_ms()["p99"]):
             found.append(
                 "the load generator was late: 1 % of the orders were submitted "
-                f"{late_ms:,.1f} ms or more after their arrival (at most "
-                f"{self.tally.lateness_ms(100):,.1f} ms), which counts in the latencies although "
+                f"{late_ms['p99']:,.1f} ms or more after their arrival (at most "
+                f"{late_ms['max']:,.1f} ms), which counts in the latencies although "
                 "the deployment did not cause it: raise --processes or lower --rate"
             )
         count = sum(self.tally.orders.outcomes.values())
@@ -165,41 +164,17 @@ class Summary:
         return answered > 0 and not tally.latencies.get_total_count() and not tally.lateness_us
 
     def latency_ms(self) -> dict[str, float]:
-        """Return percentiles from submit to outcome in ms; zeros where nothing was measured."""
-        histogram = self.tally.latencies
-        values = {
-            name: histogram.get_value_at_percentile(at) / 1000 for name, at in PERCENTILES.items()
-        }
-        values["max"] = histogram.get_max_value() / 1000
-        return {
-            name: round(value, 3) if histogram.get_total_count() else 0.0
-            for name, value in values.items()
-        }
-
-    def lateness_ms(self) -> dict[str, float] | None:
-        """Return how late an open loop submitted after the intended arrival, in ms; else None."""
-        if not self.tally.lateness_us:
-            return None
-        return {
-            "p99": round(self.tally.lateness_ms(99), 3),
-            "max": round(self.tally.lateness_ms(100), 3),
-        }
+        return self.tally.latency_ms() | {"max": self.tally.latencies.get_max_value() / 1_000}
 
     def cpu_us_per_order(self) -> dict[str, float]:
         """Return microseconds of CPU per committed or aborted order, by role; empty without orders.
 
         Refused orders, returns and retries add to the cost, but not to the number of orders.
         """
-        outcomes = self.tally.orders.outcomes
-        orders = outcomes[Answer.COMMITTED] + outcomes[Answer.ABORTED]
-        if not orders:
-            return {}
-        costs = {
-            role: round(seconds * 1e6 / orders, 1)
-            for role, seconds in sorted(self.usage.cpu_s.items())
-        }
-        costs["total"] = round(sum(self.usage.cpu_s.values()) * 1e6 / orders, 1)
-        return costs
+        orders = self.tally.orders.decided
+        costs = self.usage.us_per_order(orders)
+        costs["total"] = sum(costs.values())
+        return {role: round(cost, 1) for role, cost in costs.items() if orders}
 
     def _faults(self) -> list[tuple[int, str]]:
         faults = [] if self.chaos is None else self.chaos.faults
@@ -208,7 +183,7 @@ class Summary:
         ]
 
     def _returns(self) -> dict[str, Any]:
-        counts = self.tally.of(RETURN_ITEMS)
+        counts = self.tally.by_saga.get(RETURN_ITEMS, Counts())
         return {
             "placed": counts.outcomes.total(),
             **_counts(counts),
@@ -232,7 +207,7 @@ class Summary:
             rows["capacity"] = f"{capacity.rate_per_s:,.0f}/s with {bound}"
         rows["orders/s"] = f"{tally.orders_per_s:,.0f}"
         rows["latency ms"] = _listed(self.latency_ms(), 1)
-        if lateness := self.lateness_ms():
+        if lateness := self.tally.lateness_ms():
             rows["lateness ms"] = _listed(lateness, 1)
         rows["CPU µs/order"] = _listed(self.cpu_us_per_order(), 0) or "none"
         rows["restarts"] = f"{self.usage.restarts}"
@@ -247,8 +222,7 @@ class Summary:
     def _outcomes(self) -> Table:
         table = Table("saga", "outcome", "code", "count", title="outcomes", title_justify="left")
         for saga, counts in self.tally.by_saga.items():
-            committed = counts.outcomes[Answer.COMMITTED]
-            table.add_row(saga, "[green]COMMITTED[/green]", "", f"{committed:,}")
+            table.add_row(saga, "[green]COMMITTED[/green]", "", f"{counts.committed:,}")
             for code, number in counts.aborted_by_code.most_common():
                 table.add_row(saga, "[yellow]ABORTED[/yellow]", Text(code), f"{number:,}")
             for code, number in counts.rejected_by_code.most_common():
@@ -266,12 +240,9 @@ class Summary:
         wrong = sum(found.count for found in self._wrong_outcomes())
         text = "no caller got a wrong outcome" if not wrong else f"{wrong} WRONG OUTCOMES"
         totals = ", ".join(f"{name} {value:,}" for name, value in report.get("totals", {}).items())
-        if self.audit.ok:
-            head = (
-                f"[bold green]audit ok[/bold green]: {report['open']:,} open, 0 violations; {text}"
-            )
-        else:
-            head = f"[bold red]audit FAILED[/bold red]: {report['violations']:,} violations; {text}"
+        still_open = f"{report['open']:,} open, " if self.audit.ok else ""
+        found = f"{still_open}{report['violations']:,} violations; {text}"
+        head = f"{verdict('audit', ok=self.audit.ok)}: {found}"
         worst = [] if self.audit.ok else [Text(f"worst: {report.get('worst_violation')}", "red")]
         return [head, Text(totals, "dim"), *worst]
 
@@ -289,11 +260,7 @@ class Summary:
         return "\n".join([head, *(f"[dim]not checked: {escape(text)}[/dim]" for text in never)])
 
     def _wrong_outcomes(self) -> list[Findings]:
-        return [
-            found
-            for invariant, found in self.check.findings.items()
-            if invariant in CLIENT_INVARIANTS
-        ]
+        return [found for one, found in self.check.findings.items() if one in CLIENT_INVARIANTS]
 
 
 def _listed(values: Mapping[str, float], decimals: int) -> str:
@@ -351,56 +318,26 @@ def marks_of(
     ]
 
 
-class _CpuTimes(NamedTuple):
-    at_ns: int
-    cpu_s: Mapping[str, float]
-    # Busy time of the whole machine, as if it were one processor
-    busy_s: float
-
-
 class _CpuTimeline:
     """CPU time between any two moments, interpolated between the samples."""
 
     def __init__(self, samples: Sequence[Sample]) -> None:
-        self._times = list(_added_up(samples))
+        self._samples, self._times_ns = samples, [sample.at_ns for sample in samples]
 
     def within(self, begin_ns: int, end_ns: int) -> tuple[dict[str, float], float | None]:
         """Return the processors that each role used, and the share of the machine that was busy."""
-        before = self._at(begin_ns)
-        after = self._at(min(end_ns, self._times[-1].at_ns)) if self._times else None
-        if before is None or after is None or after.at_ns - begin_ns < LAST_NS_MIN:
+        times_ns = self._times_ns
+        end_ns = min([end_ns, *times_ns[-1:]])
+        first, last = bisect_right(times_ns, begin_ns) - 1, bisect_left(times_ns, end_ns)
+        if first < 0 or end_ns - begin_ns < LAST_NS_MIN:
             return {}, None
-        took_s = (after.at_ns - begin_ns) / NS
-        share = {
-            role: (after.cpu_s[role] - before.cpu_s.get(role, 0.0)) / took_s
-            for role in sorted(after.cpu_s)
-        }
-        return share, (after.busy_s - before.busy_s) / took_s
-
-    def _at(self, at_ns: int) -> _CpuTimes | None:
-        index = bisect_left(self._times, at_ns, key=lambda times: times.at_ns)
-        if index < len(self._times) and self._times[index].at_ns == at_ns:
-            return self._times[index]
-        if not 0 < index < len(self._times):
-            return None
-        before, after = self._times[index - 1 : index + 1]
-        if after.at_ns - before.at_ns > SAMPLE_GAP_NS_MAX:
-            return None
-        part = (at_ns - before.at_ns) / (after.at_ns - before.at_ns)
-        cpu_s = {
-            role: _between(before.cpu_s.get(role, 0.0), spent_s, part)
-            for role, spent_s in after.cpu_s.items()
-        }
-        return _CpuTimes(at_ns, cpu_s, _between(before.busy_s, after.busy_s, part))
-
-
-def _added_up(samples: Sequence[Sample]) -> Iterator[_CpuTimes]:
-    busy_s = 0.0
-    yield from (_CpuTimes(sample.at_ns, sample.cpu_s, busy_s) for sample in samples[:1])
-    for before, sample in pairwise(samples):
-        busy_s += sample.busy * (sample.at_ns - before.at_ns) / NS
-        yield _CpuTimes(sample.at_ns, sample.cpu_s, busy_s)
-
-
-def _between(before: float, after: float, part: float) -> float:
-    return before + part * (after - before)
+        used, busy = dict.fromkeys(sorted(self._samples[last].cpu_s), 0.0), 0.0
+        for before, after in pairwise(self._samples[first : last + 1]):
+            gap_ns = after.at_ns - before.at_ns
+            if gap_ns > SAMPLE_GAP_NS_MAX:
+                return {}, None
+            part = (min(after.at_ns, end_ns) - max(before.at_ns, begin_ns)) / (end_ns - begin_ns)
+            busy += part * after.busy
+            for role, cpu_s in after.cpu_s.items():
+                used[role] += part * (cpu_s - before.cpu_s.get(role, 0.0)) * NS / gap_ns
+        return used, busy

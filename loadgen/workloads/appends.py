@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raytx.loadgen.workloads.workload import NumberedFeed, SeedDataFeed, Work
+from raytx.loadgen.workloads.workload import Source, Work
 from raytx.orchestrator.checkers.list_append import (
     FLOW,
     SAGA,
@@ -16,22 +16,13 @@ from raytx.orchestrator.checkers.list_append import (
 KEYS: Final = 64
 
 
-class Appends:
-    """A `Source` of list transactions on keys of their own; with `flow`, every other is a flow."""
+class Appends(Source):
+    """List transactions on keys of their own; with `flow`, every other is a flow."""
 
-    orders_are: Final = frozenset({SAGA, FLOW})
+    orders_are = frozenset({SAGA, FLOW})
 
     def __init__(self, *, orders: int, run: str, seed: int, flow: bool = False) -> None:
         self.orders, self.run, self._seed, self._flow = orders, run, seed, flow
-
-    def feed(self) -> NumberedFeed:
-        return NumberedFeed(self.work, self.orders)
-
-    def opening(self) -> SeedDataFeed:
-        return SeedDataFeed(self.run, [])
-
-    def contents(self, orders: int) -> dict[str, int]:  # noqa: ARG002 - part of the port
-        return {}
 
     def work(self, number: int) -> Work:
         data = make_transaction(number, prefix=f"{self.run}-", seed=self._seed, keys=KEYS)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from raytx.loadgen.workloads.workload import Answer, Feed, NumberedFeed, Work
+from raytx.loadgen.workloads.workload import Answer, Feed, Source, Work
 from raytx.orchestrator.core.saga import Saga, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
@@ -46,8 +46,8 @@ def _last_record(data: Path) -> int:
         return reader.last_record
 
 
-class Samples:
-    """A `Source` of a saga's examples from `first` on; processes that share them take a `step`.
+class Samples(Source):
+    """A saga's examples from `first` on; processes that share them take a `step`.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION when the saga has no valid example, or the app's opening is
@@ -62,17 +62,10 @@ class Samples:
         self._opening = app.opening_inputs()
         saga.sample(first)
 
-    def feed(self) -> NumberedFeed:
-        return NumberedFeed(self._work, self.orders)
-
     def opening(self) -> Feed:
         return AppOpeningFeed(self._opening)
 
-    def contents(self, orders: int) -> dict[str, int]:  # noqa: ARG002 - part of the port
-        """Return no totals: only the app knows what its inputs contain."""
-        return {}
-
-    def _work(self, number: int) -> Work:
+    def work(self, number: int) -> Work:
         assert self._saga.example is not None
         sample = self._first + number * self._step
         try:
@@ -86,7 +79,7 @@ class Samples:
         return Work(number, self._saga.name, f"{self.run}-{number}", data)
 
 
-class AppOpeningFeed:
+class AppOpeningFeed(Feed):
     """The transactions of an app's `opening`, in sequence; `settle` raises unless each commits.
 
     Their keys are the same in every run, so they take effect once per data directory.
@@ -97,16 +90,7 @@ class AppOpeningFeed:
             Work(number, saga.name, f"opening-{number}-{zlib.crc32(encode_plain(data)):08x}", data)
             for number, (saga, data) in enumerate(opening)
         ]
-        self._next, self._waiting = 0, False
-
-    def take(self) -> Work | None:
-        if self._waiting or self._next == len(self._entries):
-            return None
-        self._waiting = True
-        return self.again(self._next)
-
-    def again(self, number: int) -> Work:
-        return self._entries[number]
+        super().__init__(self._entries.__getitem__, [0] if opening else [])
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
         if answer is not Answer.COMMITTED:
@@ -114,4 +98,5 @@ class AppOpeningFeed:
                 code or ErrorCode.UNREACHABLE,
                 f"opening {number} of the app ({self._entries[number].saga}) did not commit",
             )
-        self._next, self._waiting = number + 1, False
+        if number + 1 < len(self._entries):
+            self.ready.append(number + 1)

@@ -2,12 +2,10 @@
 
 import random
 from collections import Counter
-from collections.abc import Iterator
 from decimal import Decimal
-from typing import Any, Final
+from typing import Final
 
-from raytx.actors.models import AMOUNT_MINOR_MAX
-from raytx.loadgen.workloads.workload import NumberedFeed, SeedDataFeed, Work, in_chunks, in_parts
+from raytx.loadgen.workloads.workload import SeedDataFeed, Source, Work, deposits
 
 # Accounts of each bank
 ACCOUNTS: Final = 1_000
@@ -17,10 +15,10 @@ AMOUNT_MINOR: Final = (1, 10_000)
 TRANSFER, TRANSFER_BACK, OPEN_ACCOUNTS = "transfer", "transfer_back", "open_accounts"
 
 
-class Transfers:
-    """A `Source` of transfers; each account opens with `share` of what it pays, or with enough."""
+class Transfers(Source):
+    """Each account opens with `share` of what it pays, or with enough."""
 
-    orders_are: Final = frozenset({TRANSFER, TRANSFER_BACK})
+    orders_are = frozenset({TRANSFER, TRANSFER_BACK})
 
     def __init__(self, *, orders: int, run: str, seed: int, share: Decimal | None = None) -> None:
         self.orders, self.run, self._share = orders, run, share
@@ -30,12 +28,9 @@ class Transfers:
             for _ in range(min(orders, DISTINCT))
         ]
 
-    def feed(self) -> NumberedFeed:
-        return NumberedFeed(self.work, self.orders)
-
     def opening(self) -> SeedDataFeed:
-        inputs = [{"north": lines} for lines in in_chunks(self._lines(0))]
-        inputs += [{"south": lines} for lines in in_chunks(self._lines(1))]
+        inputs = [{"north": lines} for lines in deposits(self._opening_minor(0))]
+        inputs += [{"south": lines} for lines in deposits(self._opening_minor(1))]
         return SeedDataFeed(self.run, inputs, OPEN_ACCOUNTS)
 
     def contents(self, orders: int) -> dict[str, int]:
@@ -54,13 +49,9 @@ class Transfers:
         }
         return Work(number, TRANSFER_BACK if number % 2 else TRANSFER, key, data)
 
-    def _lines(self, bank: int) -> Iterator[dict[str, Any]]:
-        """Yield deposits for all accounts of one bank, also for those that only receive."""
-        paid = self._paid(bank)
-        for account in range(ACCOUNTS):
-            needed = paid[account] if self._share is None else int(paid[account] * self._share)
-            for part in in_parts(needed, AMOUNT_MINOR_MAX):
-                yield {"account": f"account-{account}", "amount_minor": part}
+    def _opening_minor(self, bank: int) -> dict[str, int]:
+        paid, share = self._paid(bank), self._share or 1
+        return {f"account-{account}": int(paid[account] * share) for account in range(ACCOUNTS)}
 
     def _paid(self, bank: int) -> Counter[int]:
         distinct = len(self._distinct)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import secrets
 import time
+from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from enum import IntEnum
-from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
 from raytx.loadgen.workloads.baskets import Baskets, Line
@@ -49,69 +49,49 @@ class Work(NamedTuple):
     input: Any
 
 
-class Feed(Protocol):
-    """The source of a driver's transactions; called under the driver's lock."""
+class Feed:
+    """A driver's transactions: those that were made `ready`, then the `numbers` in sequence.
+
+    The driver calls it under its lock. `work` must return the same transaction again for a retry.
+    """
+
+    # Transactions that were not placed because the order that they refer to did not commit
+    skipped = 0
+
+    def __init__(self, work: Callable[[int], Work], numbers: Iterable[int]) -> None:
+        self.work, self._numbers = work, iter(numbers)
+        self.ready: deque[int] = deque()
 
     def take(self) -> Work | None:
         """Return the next transaction, or None, which is final if nothing is in flight."""
+        number = self.ready.popleft() if self.ready else next(self._numbers, None)
+        return None if number is None else self.work(number)
 
-    def again(self, number: int) -> Work:
-        """Return the same transaction once more, for a retry."""
-
-    def settle(self, number: int, answer: Answer, code: str) -> None: ...
-
-
-class SourceFeed(Feed, Protocol):
-    @property
-    def skipped(self) -> int:
-        """Return how many were not placed because the order that they refer to did not commit."""
+    def settle(self, number: int, answer: Answer, code: str) -> None:
+        """Take note of an outcome, if other transactions depend on it."""
 
 
-class Source(Protocol):
-    """A workload: the transactions of a run."""
+class Source(ABC):
+    """A workload of at most `orders` orders, whose ids and keys have the token `run`."""
 
-    @property
-    def run(self) -> str:
-        """Return the token in its ids and keys."""
+    run: str
+    orders: int
+    # The sagas that count as orders
+    orders_are: frozenset[str]
 
-    @property
-    def orders(self) -> int:
-        """Return the largest number of orders that it has."""
+    @abstractmethod
+    def work(self, number: int) -> Work: ...
 
-    @property
-    def orders_are(self) -> frozenset[str]:
-        """Return the sagas that count as orders."""
-
-    def feed(self) -> SourceFeed:
-        """Return the transactions, from the first one."""
+    def feed(self) -> Feed:
+        return Feed(self.work, range(self.orders))
 
     def opening(self) -> Feed:
         """Return the seed data, which has to commit before the first order is placed."""
+        return SeedDataFeed(self.run, [])
 
-    def contents(self, orders: int) -> dict[str, int]:
+    def contents(self, orders: int) -> dict[str, int]:  # noqa: ARG002 - for subclasses
         """Return totals of the first `orders` orders, such as lines and units, by name."""
-
-
-class NumberedFeed:
-    """A feed of transactions that do not depend on each other."""
-
-    skipped = 0
-
-    def __init__(self, work: Callable[[int], Work], orders: int) -> None:
-        self._work, self._orders = work, orders
-        self._next = 0
-
-    def take(self) -> Work | None:
-        if self._next == self._orders:
-            return None
-        self._next += 1
-        return self._work(self._next - 1)
-
-    def again(self, number: int) -> Work:
-        return self._work(number)
-
-    def settle(self, number: int, answer: Answer, code: str) -> None:
-        """Do nothing: no other transaction depends on the outcome."""
+        return {}
 
 
 def new_run() -> str:
@@ -120,8 +100,8 @@ def new_run() -> str:
     return token.translate(str.maketrans("0123456789abcdef", "abcdefghijklmnop"))
 
 
-class Workload:
-    """A `Source` of the shop's transactions, by number: orders first, then the returns.
+class Workload(Source):
+    """The shop's transactions, by number: orders first, then the returns.
 
     The baskets repeat with new ids if there are more `orders`. The token `run` makes ids and keys
     unique on the data directory. The initial stock is `stock_share` of the demand, or enough.
@@ -163,10 +143,14 @@ class Workload:
         return self._order(number) if number < self.orders else self._return(number - self.orders)
 
     def seed_inputs(self) -> list[dict[str, Any]]:
-        stock = in_chunks(_stock_lines(self.demand.units_by_sku, self._stock_share))
-        accounts = in_chunks(_account_lines(self.demand.minor_by_customer))
-        return [{"stock": lines, "accounts": []} for lines in stock] + [
-            {"stock": [], "accounts": a} for a in accounts
+        units, share = self.demand.units_by_sku, self._stock_share
+        if share is not None:
+            # At least one unit, so that a scarce SKU is out of stock rather than unknown
+            units = {sku: max(1, round(needed * share)) for sku, needed in units.items()}
+        stock = _seed_lines(units, ("sku", "quantity"), STOCK_QUANTITY_MAX)
+        return [
+            *({"stock": lines, "accounts": []} for lines in stock),
+            *({"stock": [], "accounts": one} for one in deposits(self.demand.minor_by_customer)),
         ]
 
     def order_of(self, returned: int) -> int:
@@ -178,11 +162,6 @@ class Workload:
         """Return id and key of one order: run, invoice, repetition."""
         repetition, position = divmod(number, self.round)
         return f"{self.run}-{self.baskets.invoice(position)}-{repetition}"
-
-    def _return_id(self, returned: int) -> str:
-        repetition, position = divmod(returned, len(self.matched))
-        item = self.matched[position]
-        return f"{self.run}-{item.note}-{self.baskets.invoice(item.order)}-{repetition}"
 
     def _order(self, number: int) -> Work:
         position = number % self.round
@@ -202,9 +181,10 @@ class Workload:
         return Work(number, PLACE_ORDER, order_id, data)
 
     def _return(self, returned: int) -> Work:
-        order = self.order_of(returned)
-        return_id = self._return_id(returned)
-        lines, amount = _lines(self.matched[returned % len(self.matched)].lines)
+        repetition, position = divmod(returned, len(self.matched))
+        item, order = self.matched[position], self.order_of(returned)
+        return_id = f"{self.run}-{item.note}-{self.baskets.invoice(item.order)}-{repetition}"
+        lines, amount = _lines(item.lines)
         data = {
             "return_id": return_id,
             "order_id": self.order_id(order),
@@ -215,38 +195,30 @@ class Workload:
         return Work(self.orders + returned, RETURN_ITEMS, return_id, data)
 
 
-class OrderFeed:
+class OrderFeed(Feed):
     """Orders in sequence; each return at its position, but only after its order has committed.
 
     Other returns are `skipped`. `outcomes` has one byte, an `Answer`, per order that was taken.
     """
 
     def __init__(self, workload: Workload) -> None:
+        super().__init__(workload.work, self._orders())
         self.outcomes = bytearray()
-        self.skipped = 0
         self._workload = workload
         self._next_return = 0
-        self._ready: deque[int] = deque()
         self._waiting: dict[int, list[int]] = {}
 
-    def take(self) -> Work | None:
-        if self._ready:
-            return self._workload.work(self._ready.popleft())
-        if len(self.outcomes) == self._workload.orders:
-            return None
-        number = len(self.outcomes)
-        self.outcomes.append(Answer.NOTHING)
-        self._pass_returns()
-        return self._workload.work(number)
-
-    def again(self, number: int) -> Work:
-        return self._workload.work(number)
-
-    def settle(self, number: int, answer: Answer, code: str) -> None:  # noqa: ARG002 - part of the port
+    def settle(self, number: int, answer: Answer, code: str) -> None:  # noqa: ARG002 - inherited
         if number < len(self.outcomes):
             self.outcomes[number] = answer
         for returned in self._waiting.pop(number, ()):
             self._place_or_skip(returned, answer)
+
+    def _orders(self) -> Iterator[int]:
+        for number in range(self._workload.orders):
+            self.outcomes.append(Answer.NOTHING)
+            self._pass_returns()
+            yield number
 
     def _pass_returns(self) -> None:
         workload = self._workload
@@ -264,12 +236,12 @@ class OrderFeed:
 
     def _place_or_skip(self, returned: int, order_answer: Answer) -> None:
         if order_answer is Answer.COMMITTED:
-            self._ready.append(self._workload.orders + returned)
+            self.ready.append(self._workload.orders + returned)
         else:
             self.skipped += 1
 
 
-class SeedDataFeed:
+class SeedDataFeed(Feed):
     """The seed data of a run, one transaction per input.
 
     Simulated failures may abort one, so it is placed again with a new key. `settle` raises
@@ -277,16 +249,12 @@ class SeedDataFeed:
     """
 
     def __init__(self, run: str, inputs: Sequence[dict[str, Any]], saga: str = OPEN_BOOKS) -> None:
-        self._run, self._inputs, self._saga = run, inputs, saga
-        self._ready = deque(range(len(inputs)))
+        def work(number: int) -> Work:
+            key = f"{run}-books-{number}-{self._attempts[number]}"
+            return Work(number, saga, key, inputs[number])
+
+        super().__init__(work, range(len(inputs)))
         self._attempts: Counter[int] = Counter()
-
-    def take(self) -> Work | None:
-        return self.again(self._ready.popleft()) if self._ready else None
-
-    def again(self, number: int) -> Work:
-        key = f"{self._run}-books-{number}-{self._attempts[number]}"
-        return Work(number, self._saga, key, self._inputs[number])
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
         if answer is Answer.COMMITTED:
@@ -299,7 +267,7 @@ class SeedDataFeed:
                 code or ErrorCode.UNREACHABLE,
                 f"the initial stock and credit could not be loaded{advice}",
             )
-        self._ready.append(number)
+        self.ready.append(number)
 
 
 def _customer(customer: str, country: str) -> dict[str, Any]:
@@ -326,31 +294,18 @@ def _lines(lines: Sequence[Line]) -> tuple[list[dict[str, Any]], int]:
     return plain, amount
 
 
-def _stock_lines(
-    units_by_sku: Mapping[str, int], share: Decimal | None
-) -> Iterator[dict[str, Any]]:
-    for sku, needed in units_by_sku.items():
-        # At least one unit, so that a scarce SKU is out of stock rather than unknown
-        units = needed if share is None else max(1, round(needed * share))
-        for part in in_parts(units, STOCK_QUANTITY_MAX):
-            yield {"sku": sku, "quantity": part}
+def deposits(minor_by_account: Mapping[str, int]) -> list[list[dict[str, Any]]]:
+    return _seed_lines(minor_by_account, ("account", "amount_minor"), AMOUNT_MINOR_MAX)
 
 
-def _account_lines(minor_by_customer: Mapping[str, int]) -> Iterator[dict[str, Any]]:
-    for customer, needed in minor_by_customer.items():
-        for part in in_parts(needed, AMOUNT_MINOR_MAX):
-            yield {"account": customer, "amount_minor": part}
-
-
-def in_parts(whole: int, part_max: int) -> Iterator[int]:
-    while whole > part_max:
-        yield part_max
-        whole -= part_max
-    yield whole
-
-
-def in_chunks(lines: Iterator[dict[str, Any]]) -> list[list[dict[str, Any]]]:
-    chunks = []
-    while chunk := list(islice(lines, SEED_LINES_MAX)):
-        chunks.append(chunk)
-    return chunks
+def _seed_lines(
+    amounts: Mapping[str, int], fields: tuple[str, str], amount_max: int
+) -> list[list[dict[str, Any]]]:
+    """Return the lines of each seed transaction; an amount above `amount_max` takes several."""
+    lines = [
+        {fields[0]: name, fields[1]: min(amount_max, amount - done)}
+        for name, amount in amounts.items()
+        # An account that only receives is opened, too
+        for done in range(0, max(amount, 1), amount_max)
+    ]
+    return [lines[at : at + SEED_LINES_MAX] for at in range(0, len(lines), SEED_LINES_MAX)]

@@ -49,7 +49,7 @@ class TimedFeed:
 
     def __init__(self, feed: OrderFeed, seconds: float) -> None:
         self._feed, self._until_s = feed, time.monotonic() + seconds
-        self.again, self.settle = feed.again, feed.settle
+        self.work, self.settle = feed.work, feed.settle
 
     def take(self) -> Work | None:
         """See `Feed.take`."""

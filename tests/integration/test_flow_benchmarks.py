@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 
 from benchmarks import comparisons
@@ -21,8 +23,11 @@ def test_smallbank_conserves_money_under_contention(system: System) -> None:
     assert measured.committed + measured.figures["business_aborts"] == 100
 
 
-def test_sleepers_are_placed_and_commit_after_a_restart(tmp_path) -> None:
-    comparison = comparisons.sleepers(Plan(orders=5), 20, "", str(tmp_path / "data"))
+def test_sleepers_are_placed_and_commit_after_a_restart(request) -> None:
+    undo = ExitStack()
+    request.addfinalizer(undo.close)
+    asked = comparisons.Options(name="sleepers", orders=5, sleepers=20)
+    comparison = comparisons.sleepers(asked, undo)
     placed = execute(comparison.first["place 20 sleepers"])
     assert placed.ok, placed.notes
     approved = execute(comparison.last["approve 20 sleepers"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -14,12 +15,14 @@ from benchmarks.inspection import Snapshot, figures, look, size_of
 from benchmarks.paired_runs import FailedRunError, execute
 from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.stores import BaselineStores
+from benchmarks.systems import rivals
 from benchmarks.systems.raytx import last_prepared, served_again
 from benchmarks.systems.rivals import AsyncPort, ThreadedPort
 from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.store import Store
+from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer
+from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, Answer, Feed
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
@@ -179,7 +182,7 @@ class Full:
 def test_an_open_loop_counts_only_if_all_that_arrived_has_committed() -> None:
     plan = Plan(orders=30, rate_per_s=3_000)
     tally = orders.measure(Full(), orders.workload_of(plan), plan)
-    count, committed = orders.counts_of(tally)
+    count, committed = (tally.orders.decided, tally.orders.committed)
     assert (
         0
         < count
@@ -199,25 +202,26 @@ def test_what_a_closed_loop_was_asked_for_is_what_its_plan_says() -> None:
 
 def test_an_open_loop_tells_how_late_it_was_itself() -> None:
     plan = Plan(orders=30, rate_per_s=3_000)
-    found = orders.lateness_ms(orders.measure(Full(), orders.workload_of(plan), plan))
+    found = orders.summarize(orders.measure(Full(), orders.workload_of(plan), plan), {}).figures
     assert 0 < found["lateness_ms.p99"] <= found["lateness_ms.max"]
-    assert orders.lateness_ms(Tally()) == {}, "nothing is due in a closed loop"
+    assert orders.summarize(Tally(), {}).figures == {}, "nothing is due in a closed loop"
 
 
 @pytest.mark.parametrize("adds_up", [True, False])
 def test_the_others_books_must_add_up(*, adds_up: bool) -> None:
-    measured = one()
-    inspection.check_balances(measured, adds_up=adds_up)
+    port = ThreadedPort(dict.fromkeys((OPEN_BOOKS, PLACE_ORDER), lambda *_: ""), 1)
+    plan = Plan(orders=3, warm_up=2)
+    measured = rivals.measure(port, plan, lambda count: count == 5 and adds_up, lambda: Usage)
     assert measured.ok is adds_up
     assert bool(measured.notes) is not adds_up
 
 
-def test_a_run_that_never_came_to_rest_does_not_count() -> None:
+def test_a_run_that_misses_a_requirement_does_not_count() -> None:
     measured = one()
-    inspection.check_all_ended(measured, 60, all_ended=True)
+    measured.require(True, "still open")
     assert measured.ok
-    inspection.check_all_ended(measured, 60, all_ended=False)
-    assert not measured.ok
+    measured.require(False, "still open")
+    assert (measured.ok, measured.notes) == (False, ["still open"])
 
 
 def test_a_run_that_fails_says_why() -> None:
@@ -246,9 +250,9 @@ def test_the_ports_tell_what_the_other_systems_answer(*, threads: bool) -> None:
         if threads
         else AsyncPort({PLACE_ORDER: answers_later})
     )
-    with port:
+    with closing(port):
         tally = orders.place(port, workload, 0, 4, 2)
-    assert orders.counts_of(tally) == (4, 2)
+    assert (tally.orders.decided, tally.orders.committed) == (4, 2)
     assert tally.orders.outcomes[Answer.ABORTED] == 2
     assert tally.orders.aborted_by_code == {"REFUSED": 2}
 
@@ -261,16 +265,16 @@ def test_what_another_system_raises_is_of_unknown_outcome() -> None:
         tried.append(key)
         return answers(key, data) if len(tried) == 1 else ""
 
-    with ThreadedPort({PLACE_ORDER: broken_at_first}, 1) as port:
+    with closing(ThreadedPort({PLACE_ORDER: broken_at_first}, 1)) as port:
         tally = orders.place(port, workload, 4, 1, 1)
-    assert orders.counts_of(tally) == (1, 1)
+    assert (tally.orders.decided, tally.orders.committed) == (1, 1)
     assert tally.repeats == 1
     assert len(tried) == 2
 
 
 def test_a_range_of_orders_is_placed_once() -> None:
     workload = orders.workload_of(Plan(orders=10))
-    feed = orders.OrderRange(workload, 3, 2)
+    feed = Feed(workload.work, range(3, 5))
     taken = [feed.take(), feed.take(), feed.take()]
     assert [work.number if work else None for work in taken] == [3, 4, None]
-    assert feed.again(3) == taken[0]
+    assert feed.work(3) == taken[0]

@@ -10,8 +10,8 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from benchmarks import comparisons
-from benchmarks.__main__ import ABOUT, cli, render, to_json
-from benchmarks.comparisons import BenchmarkOptions, Preparation, installed, missing
+from benchmarks.__main__ import cli, render, to_json
+from benchmarks.comparisons import BENCHMARKS, Options, missing
 from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
 from benchmarks.run_plan import Measured, Plan, System
 from raytx.orchestrator.errors import DefiniteError
@@ -27,6 +27,11 @@ def measured(per_s: float, *, ok: bool = True, **figures: float) -> Measured:
         cpu_us_per_order={"log": 10.0, "client": 20.0},
         figures=figures,
     )
+
+
+def prepared(name: str, **options) -> comparisons.Comparison:
+    with ExitStack() as undo:
+        return BENCHMARKS[name](Options(name=name, **options), undo)
 
 
 def test_sides_take_turns_and_the_order_turns_round() -> None:
@@ -86,19 +91,19 @@ def test_figures_by_name() -> None:
 
 
 def test_one_bad_run_spoils_the_result() -> None:
-    comparison = comparisons.floor(Plan())
+    comparison = prepared("floor")
     good = {"raytx": [measured(2), measured(2)], "floor": [measured(4), measured(4)]}
     bad = {**good, "raytx": [measured(2), measured(2, ok=False)]}
     assert all_ok(good)
     assert not all_ok(bad)
-    assert to_json("floor", comparison, good)["ok"] is True
-    assert to_json("floor", comparison, bad)["ok"] is False
-    assert "NOT VALID" in shown(comparison, bad)
-    assert "NOT VALID" not in shown(comparison, good)
+    assert to_json("floor", comparison, good, {})["ok"] is True
+    assert to_json("floor", comparison, bad, {})["ok"] is False
+    assert "NOT VALID" in shown(comparison, bad, {})
+    assert "NOT VALID" not in shown(comparison, good, {})
 
 
 def test_a_bad_run_before_or_after_the_rounds_spoils_the_result() -> None:
-    comparison, good = comparisons.floor(Plan()), {"raytx": [measured(2)], "floor": [measured(4)]}
+    comparison, good = prepared("floor"), {"raytx": [measured(2)], "floor": [measured(4)]}
     once = {"approve": [measured(2, ok=False, approved_per_s=7.0)]}
     assert to_json("floor", comparison, good, once)["ok"] is False
     assert "approved_per_s" in shown(comparison, good, once)
@@ -108,7 +113,7 @@ def test_a_bad_run_before_or_after_the_rounds_spoils_the_result() -> None:
 def shown(comparison: comparisons.Comparison, *rounds: dict[str, list[Measured]]) -> str:
     console = Console(width=200)
     with console.capture() as captured:
-        console.print(render("floor", comparison, *rounds, detailed=True))
+        console.print(render("memory", comparison, *rounds))
     return captured.get()
 
 
@@ -117,7 +122,7 @@ def test_the_json_has_runs_medians_and_ratios() -> None:
         "raytx": [measured(2), measured(3), measured(4)],
         "floor": [measured(8), measured(12), measured(8)],
     }
-    plain = json.loads(json.dumps(to_json("floor", comparisons.floor(Plan()), rounds)))
+    plain = json.loads(json.dumps(to_json("floor", prepared("floor"), rounds, {})))
     assert plain["sides"]["raytx"]["median"]["orders_per_s"] == pytest.approx(3)
     assert plain["sides"]["raytx"]["ratio"]["orders_per_s"] == pytest.approx(
         {"median": 0.25, "least": 0.25, "most": 0.5}
@@ -126,97 +131,67 @@ def test_the_json_has_runs_medians_and_ratios() -> None:
 
 
 def test_every_comparison_shows_figures_that_are_named_right() -> None:
-    plan = Plan(settings=["transport=ray"])
-    found = [
-        comparisons.systems(plan, comparisons.OTHERS, 100),
-        comparisons.floor(plan),
-        comparisons.history(plan, {5: "d"}),
-        comparisons.shards(plan, (1, 2)),
-        comparisons.latency(plan, 1_000),
-        comparisons.memory(plan),
-        comparisons.recovery(plan),
-        comparisons.smallbank([plan]),
-        comparisons.steps(plan),
-        comparisons.sleepers(plan, 5, "without", "with"),
-    ]
-    for comparison in found:
+    options = {"transactions": [5], "count": [1, 2], "rate": 500, "in_flight": [4], "sleepers": 5}
+    found = {name: prepared(name, setting=["transport=ray"], **options) for name in BENCHMARKS}
+    for comparison in found.values():
         assert not comparison.base or comparison.base in comparison.sides
         assert comparison.shown
         mine = [side for side in comparison.sides.values() if side.system is System.RAYTX]
         assert all("transport=ray" in side.settings for side in mine), (
             "--set reaches every deployment"
         )
-    assert found[3].sides["2 shards"].settings == ["transport=ray", "shards=2"]
-    assert found[4].sides["open loop, 500/s"].rate_per_s == 500
+    assert found["shards"].sides["2 shards"].settings == ["transport=ray", "shards=2"]
+    assert found["latency"].sides["open loop, 500/s"].rate_per_s == 500
 
 
 def test_slower_systems_get_fewer_orders_with_as_many_in_flight() -> None:
-    sides = comparisons.systems(
-        Plan(orders=20_000, warm_up=2_000, concurrency=64), [System.PLAIN_RAY, System.FLOW], 3_000
-    ).sides
-    assert (
-        sides["plain-ray"].orders,
-        sides["plain-ray"].warm_up,
-        sides["plain-ray"].concurrency,
-    ) == (3_000, 300, 64)
+    sides = prepared("systems", concurrency=64, only=[System.PLAIN_RAY, System.FLOW]).sides
+    slower = sides["plain-ray"]
+    assert (slower.orders, slower.warm_up, slower.concurrency) == (3_000, 300, 64)
     assert sides["raytx"].orders == sides["raytx-flow"].orders == 20_000
 
 
 def test_raytx_is_not_one_of_the_others() -> None:
-    asked = BenchmarkOptions(only=(System.PLAIN_RAY, System.RAYTX))
-    with (
-        ExitStack() as undo,
-        pytest.raises(DefiniteError, match="--only: the others are compared with raytx: drop it"),
-    ):
-        Preparation(Plan(), asked, progress=print, undo=undo).comparison("systems")
+    with pytest.raises(DefiniteError, match="--only: the others are compared with raytx: drop it"):
+        prepared("systems", only=[System.PLAIN_RAY, System.RAYTX])
 
 
-def test_what_is_not_installed_is_named_and_left_out() -> None:
-    told: list[str] = []
-    found = installed(comparisons.OTHERS, told.append)
-    assert found[:2] == [System.FLOW, System.PLAIN_RAY]
-    assert len(found) + len(told) == 6
-    assert all("is left out" in why and "install" in why for why in told)
+def test_a_system_that_is_not_installed_is_named_and_left_out(monkeypatch) -> None:
+    lines: list[str] = []
+    monkeypatch.setattr(comparisons, "progress", lines.append)
+    monkeypatch.setattr(comparisons.importlib.util, "find_spec", lambda _: None)
+    assert list(prepared("systems").sides) == ["raytx", "raytx-flow", "plain-ray"]
+    assert len(lines) == 4
+    assert all("is left out: dbos is not installed: install" in line for line in lines)
     assert missing(System.RAYTX) == ""
 
 
-def test_latency_measures_the_capacity_first_unless_a_rate_is_given() -> None:
+def test_latency_measures_the_capacity_first_unless_a_rate_is_given(monkeypatch) -> None:
     ran: list[Plan] = []
+    monkeypatch.setattr(comparisons, "execute", lambda plan: ran.append(plan) or measured(800))
 
-    def execute(plan: Plan) -> Measured:
-        ran.append(plan)
-        return measured(800)
+    def rate(**options) -> float:
+        return max(plan.rate_per_s for plan in prepared("latency", **options).sides.values())
 
-    def rate(asked: BenchmarkOptions) -> float:
-        with ExitStack() as undo:
-            found = Preparation(
-                Plan(), asked, progress=lambda _: None, undo=undo, run=execute
-            ).comparison("latency")
-        return max(plan.rate_per_s for plan in found.sides.values())
-
-    assert rate(BenchmarkOptions()) == pytest.approx(400)
+    assert rate() == pytest.approx(400)
     assert len(ran) == 1
-    assert rate(BenchmarkOptions(rate_per_s=70)) == 70
+    assert rate(rate=70) == 70
     assert len(ran) == 1
 
 
-def test_half_of_a_capacity_that_was_not_measured_is_nothing() -> None:
-    with ExitStack() as undo, pytest.raises(FailedRunError, match="is not valid"):
-        Preparation(
-            Plan(),
-            BenchmarkOptions(),
-            progress=lambda _: None,
-            undo=undo,
-            run=lambda _: measured(800, ok=False),
-        ).comparison("latency")
+def test_an_invalid_run_gives_no_capacity(monkeypatch) -> None:
+    monkeypatch.setattr(comparisons, "execute", lambda _: measured(800, ok=False))
+    with pytest.raises(FailedRunError, match="is not valid"):
+        prepared("latency")
 
 
 def test_an_unknown_benchmark_is_refused() -> None:
-    with ExitStack() as undo, pytest.raises(DefiniteError, match="no benchmark 'speed'"):
-        Preparation(Plan(), BenchmarkOptions(), progress=print, undo=undo).comparison("speed")
+    result = CliRunner().invoke(cli, ["speed"], env={"COLUMNS": "200"})
+    assert result.exit_code == 2
+    assert "'speed' is not one of systems, floor" in result.stderr
 
 
 def test_the_help_lists_every_benchmark() -> None:
     result = CliRunner().invoke(cli, ["--help"], env={"COLUMNS": "200"})
     assert result.exit_code == 0
-    assert [name for name in ABOUT if f"{name}:" not in result.output] == []
+    assert [name for name in BENCHMARKS if f"{name}:" not in result.output] == []

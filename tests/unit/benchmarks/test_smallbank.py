@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import psycopg
 import pytest
 
-from benchmarks.comparisons import BenchmarkOptions, Preparation
+from benchmarks import comparisons
 from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.smallbank import on_postgres
 from benchmarks.smallbank.app import NOT_COVERED, app
@@ -96,9 +96,9 @@ def test_lost_money_and_other_aborts_make_a_run_invalid(
     missing_minor: int, code: str, note: str
 ) -> None:
     warm_up, tally = Tally(frozenset(MIX)), Tally(frozenset(MIX))
-    warm_up.of("deposit_checking").add(Answer.COMMITTED, "")
-    tally.of("write_check").add(Answer.COMMITTED, "")
-    tally.of("transact_savings").add(Answer.ABORTED, code)
+    warm_up.by_saga["deposit_checking"].add(Answer.COMMITTED, "")
+    tally.by_saga["write_check"].add(Answer.COMMITTED, "")
+    tally.by_saga["transact_savings"].add(Answer.ABORTED, code)
     measured = Measured(ok=True, orders=2, committed=1, wall_s=0.5)
     held_minor = 4 * OPENING_MINOR + 130 - 600 - missing_minor
     plan = Plan(orders=2, customers=2)
@@ -107,7 +107,7 @@ def test_lost_money_and_other_aborts_make_a_run_invalid(
     assert note in "".join(measured.notes)
 
 
-def test_each_system_runs_with_its_best_number_in_flight() -> None:
+def test_each_system_runs_with_its_best_number_in_flight(monkeypatch) -> None:
     best, tried = {System.RAYTX: 1_024, System.POSTGRES: 4}, []
 
     def run(plan: Plan) -> Measured:
@@ -115,11 +115,11 @@ def test_each_system_runs_with_its_best_number_in_flight() -> None:
         rate = min(plan.concurrency / best[plan.system], best[plan.system] / plan.concurrency)
         return Measured(ok=True, orders=1, committed=1, wall_s=1, figures={"commits_per_s": rate})
 
+    monkeypatch.setattr(comparisons, "execute", run)
+
     def sides(only: System) -> dict[str, int]:
-        with ExitStack() as undo:
-            asked = BenchmarkOptions(only=(only,))
-            preparation = Preparation(Plan(), asked, progress=lambda _: None, undo=undo, run=run)
-            found = preparation.comparison("smallbank").sides
+        asked = comparisons.Options(name="smallbank", only=[only])
+        found = comparisons.smallbank(asked, ExitStack()).sides
         return {name: plan.concurrency for name, plan in found.items()}
 
     assert sides(System.POSTGRES) == {"raytx": 1_024, "postgres": 4}

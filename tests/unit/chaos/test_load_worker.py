@@ -109,7 +109,7 @@ def test_every_life_of_a_driver_places_the_same_orders_under_the_same_keys(workl
 
 def test_a_feed_that_drains_gives_nothing_more(workload):
     feed = EndlessFeed(workload, 0)
-    assert feed.take() == feed.again(0)
+    assert feed.take() == feed.work(0)
     feed.draining = True
     assert feed.take() is None
     feed.settle(0, Answer.ABORTED, "CODE")

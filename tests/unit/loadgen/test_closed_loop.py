@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from raytx.loadgen.clients.closed_loop import Driver, Milestone
+from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.workloads.baskets import Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
@@ -202,19 +202,8 @@ def test_what_began_in_the_warm_up_and_is_never_answered_is_not_measured():
 def test_returns_are_counted_apart_from_orders():
     tally, _ = run(ImmediateClient(), workload(3, [Return("C1", 1, 0, (Line("22423", 1, 1_275),))]))
     assert tally.orders.outcomes == {Answer.COMMITTED: 3}
-    assert tally.of(RETURN_ITEMS).outcomes == {Answer.COMMITTED: 3}
+    assert tally.by_saga[RETURN_ITEMS].outcomes == {Answer.COMMITTED: 3}
     assert tally.latencies.get_total_count() == 3
-
-
-def test_milestones_are_reached_on_the_calling_thread():
-    client, reached = ThreadClient(), []
-    milestones = [
-        Milestone(at, lambda at=at: reached.append((at, threading.current_thread())))
-        for at in (900, 50)
-    ]
-    run(client, workload(1_000), milestones=milestones)
-    client.close()
-    assert reached == [(50, threading.current_thread()), (900, threading.current_thread())]
 
 
 def test_watchers_see_every_outcome_with_its_times():

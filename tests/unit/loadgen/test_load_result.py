@@ -52,14 +52,14 @@ def usage():
 
 def tally(latencies=(1_000, 2_000, 50_000)):
     made = Tally(wall_s=2.0, window_s=1.5, ended_in_window=len(latencies))
-    made.of("place_order").add(Answer.COMMITTED, "", len(latencies))
+    made.by_saga["place_order"].add(Answer.COMMITTED, "", len(latencies))
     made.record(array("q", latencies), 0, warm=True)
-    made.second(0).outcomes[Answer.COMMITTED] = len(latencies)
-    made.second(0).in_flight = 4
-    made.of("place_order").add(Answer.ABORTED, "OUT_OF_STOCK", 1)
-    made.of("place_order").add(Answer.REJECTED, "E_OVERLOADED", 1)
-    made.second(2).outcomes.update([Answer.ABORTED, Answer.REJECTED])
-    made.second(0).offered = 6
+    made.seconds[0].outcomes[Answer.COMMITTED] = len(latencies)
+    made.seconds[0].in_flight = 4
+    made.by_saga["place_order"].add(Answer.ABORTED, "OUT_OF_STOCK", 1)
+    made.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 1)
+    made.seconds[2].outcomes.update([Answer.ABORTED, Answer.REJECTED])
+    made.seconds[0].offered = 6
     return made
 
 
@@ -131,7 +131,7 @@ def test_injected_faults_replace_the_deaths_that_they_cause():
 
 def seconds(*samples, last=3):
     made = Tally()
-    made.second(last)
+    made.seconds[last]
     kept = [
         Sample(BEGIN_NS + int(at_s * NS), {"log": cpu_s}, busy) for at_s, cpu_s, busy in samples
     ]

@@ -80,7 +80,7 @@ def test_a_saga_of_ones_own_is_placed_by_its_example_after_the_apps_opening():
     assert placed[5] is None
     assert [work.input["transfer_id"] for work in placed[:5]] == [f"transfer-{n}" for n in range(5)]
     assert {work.saga for work in placed[:5]} == {"transfer"} == found.orders_are
-    assert found.feed().again(2).key == f"{found.run}-2"
+    assert found.feed().work(2).key == f"{found.run}-2"
     feed = found.opening()
     assert isinstance(feed, AppOpeningFeed)
     opening = feed.take()

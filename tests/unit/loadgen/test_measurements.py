@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raytx.loadgen.clients import closed_loop, measurements
+from raytx.loadgen.clients import closed_loop, loop
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, Times, sum_tallies
@@ -30,7 +30,7 @@ def clock(monkeypatch):
     """A clock for the closed loop that only the test advances."""
     made = SimpleNamespace(now_ns=7 * 10**8, sleep=lambda _: None)
     made.perf_counter_ns = lambda: made.now_ns
-    for module in (closed_loop, measurements):
+    for module in (closed_loop, loop):
         monkeypatch.setattr(module, "time", made)
     return made
 
@@ -58,11 +58,11 @@ def tally(answer=Answer.COMMITTED, second=0, warm=True):
     made = Tally(
         wall_s=second + 1.0, window_s=1.0, ended_in_window=len(LATENCIES), repeats=1, censored=2
     )
-    made.of("place_order").add(answer, "CODE", len(LATENCIES))
+    made.by_saga["place_order"].add(answer, "CODE", len(LATENCIES))
     made.record(array("q", LATENCIES), second, warm=warm)
-    made.second(second).outcomes[answer] = len(LATENCIES)
-    made.second(second).in_flight = 3
-    made.second(second).offered = 8
+    made.seconds[second].outcomes[answer] = len(LATENCIES)
+    made.seconds[second].in_flight = 3
+    made.seconds[second].offered = 8
     made.record_lateness(array("q", [500, 2_000]))
     return made
 
@@ -77,7 +77,8 @@ def test_latencies_keep_three_digits():
     assert made.seconds[0].percentile_ms(50) == pytest.approx(1.5, rel=0.01)
     made.record(array("q", [0, -5, LATENCY_US_MAX * 2]), 0, warm=True)
     assert made.latencies.get_max_value() == pytest.approx(LATENCY_US_MAX, rel=0.001)
-    assert Second().percentile_ms(99) == Tally().lateness_ms(99) == 0.0
+    assert Second().percentile_ms(99) == 0.0
+    assert Tally().lateness_ms() == {}
 
 
 @pytest.mark.parametrize("power", [7, 10, 16, 20])
@@ -116,8 +117,8 @@ def test_tallies_add_up_also_by_way_of_another_process():
         )
         assert whole.censored == 6
         assert whole.lateness_us.total() == 6
-        assert whole.lateness_ms(50) == pytest.approx(0.5, rel=0.001)
-        assert whole.lateness_ms(100) == pytest.approx(2.0, rel=0.001)
+        assert min(whole.lateness_us) / 1_000 == pytest.approx(0.5, rel=0.001)
+        assert whole.lateness_ms()["max"] == pytest.approx(2.0, rel=0.001)
         assert whole.seconds[1].outcomes == {Answer.ABORTED: 6, Answer.REJECTED: 6}
         assert (whole.seconds[1].in_flight, whole.seconds[1].offered) == (6, 16)
         assert whole.seconds[0].latencies_us.total() == 6
@@ -126,11 +127,11 @@ def test_tallies_add_up_also_by_way_of_another_process():
 def test_what_is_shown_is_a_copy_since_the_clients_thread_goes_on_counting():
     made = tally()
     shown = made.for_progress()
-    made.of("place_order").add(Answer.ABORTED, "NEW", 1)
-    made.of("return_items").add(Answer.COMMITTED, "")
+    made.by_saga["place_order"].add(Answer.ABORTED, "NEW", 1)
+    made.by_saga["return_items"].add(Answer.COMMITTED, "")
     assert shown.orders.outcomes == {Answer.COMMITTED: 6}
     assert shown.by_saga.keys() == {"place_order"}
-    made.second(0).outcomes[Answer.ABORTED] += 1
+    made.seconds[0].outcomes[Answer.ABORTED] += 1
     assert shown.seconds[0].outcomes == {Answer.COMMITTED: 6}
     seen = []
     Driver(
@@ -146,7 +147,7 @@ def test_what_is_shown_is_a_copy_since_the_clients_thread_goes_on_counting():
 def test_only_orders_count_as_orders():
     made = Tally(frozenset({"transfer", "transfer_back"}))
     for saga in ("transfer", "transfer_back", "open_accounts"):
-        made.of(saga).add(Answer.COMMITTED, "", 2)
+        made.by_saga[saga].add(Answer.COMMITTED, "", 2)
     assert made.orders.outcomes == {Answer.COMMITTED: 4}
 
 
@@ -194,13 +195,13 @@ def test_drivers_can_begin_together():
 
 
 def test_ticks_fall_on_half_seconds(clock):
-    recorder = measurements.Recorder(frozenset(), 60, None)
-    recorder.begin(Times())
+    recorder = loop.Loop(None, None, patience_s=60)
+    recorder._begin(Times())
     ticks_ms = []
     # A late tick does not delay the following ones
     for elapsed_ms in (100, 499, 730, 999, 1_000, 1_499, 1_500):
         clock.now_ns = recorder.begin_ns + elapsed_ms * 10**6
-        ticks_ms += [elapsed_ms] if recorder.tick() else []
+        ticks_ms += [elapsed_ms] if recorder._tick() else []
     assert ticks_ms == [730, 1_000, 1_500]
 
 

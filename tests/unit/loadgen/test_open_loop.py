@@ -134,9 +134,9 @@ def test_how_late_submits_are_themselves_is_measured():
     _, tally, _ = run(client, times=Times(warm_up_s=0.05))
     measured = sum(tally.lateness_us.values())
     assert len(client.times) * 0.6 < measured < len(client.times)
-    assert tally.lateness_ms(100) >= 180
+    assert tally.lateness_ms()["max"] >= 180
     # 100 of 200 arrived meanwhile
-    assert tally.lateness_ms(80) >= 20
+    assert sorted(tally.lateness_us.elements())[tally.lateness_us.total() * 4 // 5] >= 20_000
     slow = Client(lambda number: None)
     threading.Timer(
         0.5, lambda: [handle.settle(COMMITTED, None) for handle in slow.handles]
@@ -147,7 +147,7 @@ def test_how_late_submits_are_themselves_is_measured():
     late_ms = [
         left * 1e3 - began / 1e6 for left, began in zip(slow.times, sorted(intended), strict=True)
     ]
-    assert tally.lateness_ms(100) <= max(late_ms) * PRECISION
+    assert tally.lateness_ms()["max"] <= max(late_ms) * PRECISION
 
 
 def test_refusals_are_counted_by_code_and_not_repeated():

@@ -43,7 +43,7 @@ class OneByOne:
     def take(self):
         return next(self._next, None)
 
-    def again(self, number):
+    def work(self, number):
         return self._works[number]
 
     def settle(self, number, answer, code):

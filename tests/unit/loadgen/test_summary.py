@@ -41,7 +41,7 @@ def summary(**changes):
         (Answer.ABORTED, "OUT_OF_STOCK", 2),
         (Answer.ABORTED, "E_TIMEOUT", 1),
     ):
-        tally.of("place_order").add(answer, code, times)
+        tally.by_saga["place_order"].add(answer, code, times)
     for latency_us in (1_000, 2_000, 3_000, 100_000):
         tally.latencies.record_value(latency_us)
     usage = Usage(restarts=1)
@@ -94,8 +94,8 @@ def test_json_has_the_names_and_units_that_are_promised():
 def test_cpu_is_divided_by_the_orders_that_were_worked_for():
     """Refusals are cheap: if they counted as orders, an overloaded deployment would look cheap."""
     made = summary()
-    made.tally.of("place_order").add(Answer.REJECTED, "E_OVERLOADED", 30)
-    made.tally.of("place_order").add(Answer.UNKNOWN, "E_PENDING", 5)
+    made.tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
+    made.tally.by_saga["place_order"].add(Answer.UNKNOWN, "E_PENDING", 5)
     assert made.to_json()["cpu_us_per_order"] == {
         "client": 100.0,
         "log": 50.0,
@@ -106,7 +106,7 @@ def test_cpu_is_divided_by_the_orders_that_were_worked_for():
 
 def test_where_no_order_was_worked_for_there_is_no_cost_of_one():
     made = summary(tally=Tally())
-    made.tally.of("place_order").add(Answer.REJECTED, "E_OVERLOADED", 30)
+    made.tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
     assert made.to_json()["cpu_us_per_order"] == {}
     out = io.StringIO()
     Console(file=out, width=160).print(made.render())
@@ -119,7 +119,7 @@ def test_returns_and_rows_stand_apart():
         skipped_returns=2,
         rows={"read": 9, "skipped": {"credit_note": 1}, "bad": []},
     )
-    made.tally.of(RETURN_ITEMS).add(Answer.COMMITTED, "", 3)
+    made.tally.by_saga[RETURN_ITEMS].add(Answer.COMMITTED, "", 3)
     plain = made.to_json()
     assert plain["committed"] == 7
     assert (
@@ -136,13 +136,13 @@ def test_aborts_are_fine_and_the_rest_is_not():
     assert not summary(audit=Audit(ok=False)).ok
     assert not summary(check=wrong()).ok
     rejected = summary()
-    rejected.tally.of("place_order").add(Answer.REJECTED, "E_INVALID_INPUT")
+    rejected.tally.by_saga["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
     assert not rejected.ok
 
 
 def test_a_run_that_ended_within_its_warm_up_has_measured_nothing_and_says_so():
     tally = Tally(wall_s=1.0)
-    tally.of("place_order").add(Answer.COMMITTED, "", 100)
+    tally.by_saga["place_order"].add(Answer.COMMITTED, "", 100)
     early = summary(tally=tally, settings={"warm_up_s": 60.0})
     assert not early.ok
     assert [note[:82] for note in early.to_json()["notes"]] == [
@@ -252,7 +252,7 @@ def test_the_tables_show_outcomes_and_the_audit(changes, text):
 
 def test_an_order_refused_for_overload_is_no_failure_of_the_run_but_any_other_refusal_is():
     tally = Tally(wall_s=1.0)
-    tally.of("place_order").add(Answer.REJECTED, "E_OVERLOADED", 5)
+    tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
     assert summary(tally=tally).ok
-    tally.of("place_order").add(Answer.REJECTED, "E_INVALID_INPUT")
+    tally.by_saga["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
     assert not summary(tally=tally).ok

@@ -1,0 +1,128 @@
+"""The base of closed and open loops: tracks transactions in flight and records their outcomes."""
+
+import threading
+import time
+from array import array
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final, NamedTuple, Protocol
+
+from raytx.loadgen.clients.measurements import AT_ONCE, NS, Progress, Tally, Times, Watch
+from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
+from raytx.orchestrator.client.handle import Outcome
+
+# Interval of progress reports and of the search for overdue transactions
+TICK_S: Final = 0.5
+_TICK_NS: Final = int(TICK_S * NS)
+NEVER_NS: Final = 1 << 62
+
+
+class Pending(Protocol):
+    def outcome(self, timeout_s: float | None = None) -> Outcome:
+        """Return the outcome, or raise what the client raises."""
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call `callback(self)` once there is an outcome, at once if there is one."""
+
+
+class Port(Protocol):
+    def submit(self, saga: str, data: Any, *, key: str) -> Pending:
+        """Submit a transaction without waiting for its outcome."""
+
+
+class Flight(NamedTuple):
+    saga: str
+    key: str
+    began_ns: int
+
+
+@dataclass(eq=False)
+class Loop:
+    """Places the transactions of one feed through one client; times are `time.perf_counter_ns`.
+
+    A transaction counts as unknown after `patience_s` without an outcome. Latencies are recorded
+    only for the sagas in `orders_are`. A loop that records outcomes on the client's thread holds
+    the lock while it does. The other methods belong to the thread that runs the loop.
+    """
+
+    port: Port
+    feed: Feed
+    _: KW_ONLY
+    patience_s: float
+    times: Times = AT_ONCE
+    orders_are: frozenset[str] = frozenset({PLACE_ORDER})
+    watch: Watch | None = None
+    progress: Progress | None = None
+
+    def __post_init__(self) -> None:
+        self.tally = Tally(self.orders_are)
+        self.begin_ns = self._warm_ns = self._stop_ns = self._ended_ns = self._ticks = 0
+        self._flights: dict[int, Flight] = {}
+        self._lock, self._wake = threading.Lock(), threading.Event()
+        # Latencies that are not in the tally yet, by second and by whether they are measured
+        self._latencies_us = defaultdict[tuple[int, bool], "array[int]"](lambda: array("q"))
+
+    def _begin(self, times: Times) -> None:
+        now_ns = time.perf_counter_ns()
+        self.begin_ns = self._ended_ns = now_ns if times.begin_ns is None else times.begin_ns
+        self._warm_ns = self.begin_ns + int(times.warm_up_s * NS)
+        self._stop_ns = (
+            NEVER_NS if times.duration_s is None else self.begin_ns + int(times.duration_s * NS)
+        )
+        time.sleep(max(0, self.begin_ns - now_ns) / NS)
+
+    def _start(self, work: Work, at_ns: int) -> None:
+        self._flights[work.number] = Flight(work.saga, work.key, at_ns)
+
+    def _record(self, number: int, answer: Answer, code: str, ended_ns: int) -> Flight | None:
+        """Record an outcome; return None if the transaction was settled or given up before."""
+        flight = self._flights.pop(number, None)
+        if flight is None:
+            return None
+        tally, second = self.tally, self._second_at(ended_ns)
+        tally.by_saga[flight.saga].add(answer, code)
+        tally.seconds[second].outcomes[answer] += 1
+        if answer is not Answer.UNKNOWN and ended_ns > self._ended_ns:
+            self._ended_ns = ended_ns
+        if flight.saga in tally.orders_are and answer is not Answer.REJECTED:
+            warm = flight.began_ns >= self._warm_ns
+            self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)
+            if answer is Answer.UNKNOWN:
+                # The wait counts as its latency: without it, every percentile would be too low
+                tally.censored += warm
+            else:
+                tally.ended_in_window += self._warm_ns <= ended_ns <= self._stop_ns
+        return flight
+
+    def _second_at(self, at_ns: int) -> int:
+        return max(0, at_ns - self.begin_ns) // NS
+
+    def _tick(self) -> bool:
+        before, self._ticks = self._ticks, (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
+        return self._ticks > before
+
+    def _overdue(self, now_ns: int) -> list[int]:
+        oldest_ns = now_ns - int(self.patience_s * NS)
+        with self._lock:
+            return [number for number, one in self._flights.items() if one.began_ns < oldest_ns]
+
+    def _report(self) -> None:
+        # A tick on a full second belongs to the second that is ending
+        second = self._second_at(time.perf_counter_ns() - NS // 20)
+        with self._lock:
+            measured = dict(self._latencies_us)
+            self._latencies_us.clear()
+            in_flight = self.tally.seconds[second].in_flight = len(self._flights)
+            shown = self.tally.for_progress()
+        # Histograms are slow, so the client's thread must not wait for them
+        for (number, warm), latencies_us in measured.items():
+            self.tally.record(latencies_us, number, warm=warm)
+        if self.progress is not None:
+            self.progress(shown, in_flight)
+
+    def _finish(self, window_end_ns: int) -> Tally:
+        self._report()
+        self.tally.wall_s = (self._ended_ns - self.begin_ns) / NS
+        self.tally.window_s = max(0, window_end_ns - self._warm_ns) / NS
+        return self.tally
