@@ -18,7 +18,7 @@ from raytx.actors.shop.prices import FEES
 from raytx.loadgen.checker.decisions import Claims
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView, Transactions
-from raytx.loadgen.clients.snapshot_reader import Balance
+from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, HOLDS, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITEMS
 from raytx.orchestrator.core.records import Begun, Decision
 from raytx.orchestrator.runtime.participant import LedgerRow
@@ -26,16 +26,39 @@ from raytx.orchestrator.storage.sqlite.database import scratch_database
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
 BANKS: Final = ("north_bank", "south_bank")
-# The operations that hold units at prepare, and those that credit units at commit
-HOLDS: Final = frozenset(
-    {("inventory", "reserve"), ("payment", "authorize"), ("shipping", "create")}
-)
-CREDITS: Final = {
-    ("inventory", "restock"): "returned",
-    ("inventory", "receive"): "received",
-    ("payment", "refund"): "returned",
-    ("payment", "deposit"): "received",
+# How each transition of one unit changes a balance, and the operations that credit at commit
+_HOLD, _RELEASE = Balance(0, 1, 0, 0, 0), Balance(0, -1, 0, 0, 0)
+_SELL, _RETURN, _RECEIVE = Balance(-1, -1, 1, 0, 0), Balance(1, 0, 0, 1, 0), Balance(1, 0, 0, 0, 1)
+_CREDITS: Final = {
+    ("inventory", "restock"): _RETURN,
+    ("inventory", "receive"): _RECEIVE,
+    ("payment", "refund"): _RETURN,
+    ("payment", "deposit"): _RECEIVE,
 }
+
+
+class Transition(NamedTuple):
+    """One change by a row; a row's `last` one follows its first, also in the same millisecond."""
+
+    ms: int
+    last: bool
+    per_unit: Balance
+    # The phase of its order from then on; None for a credit
+    phase: str | None = None
+
+
+def transitions_of(service: str, row: LedgerRow) -> Iterator[Transition]:
+    # A tombstone has no request
+    if row.state in ("ASKED", "REFUSED", "DONE") or not isinstance(row.request, dict):
+        return
+    if HOLDS.get(service) == row.operation:
+        yield Transition(row.prepared_ms, False, _HOLD, HELD)
+        if row.state == "COMMITTED":
+            yield Transition(row.finished_ms, True, _SELL, SETTLED)
+        elif row.state != "PREPARED":
+            yield Transition(row.finished_ms, True, _RELEASE, ABSENT)
+    elif row.state == "COMMITTED" and (service, row.operation) in _CREDITS:
+        yield Transition(row.finished_ms, True, _CREDITS[service, row.operation])
 
 
 class Totals(msgspec.Struct, gc=False):
@@ -387,10 +410,8 @@ class _StateCheck:
         if order is None:
             self._unexpected(order_id, "a parcel was shipped")
         else:
-            units = record["units"]
-            self._report.equal(
-                Invariant.EXACTLY_ONCE, order_id, "units shipped", units, order.units
-            )
+            equal = partial(self._report.equal, Invariant.EXACTLY_ONCE, order_id)
+            equal("units shipped", record["units"], order.units)
         return True
 
     def _message(self, order_id: str, channel: str) -> bool:
@@ -439,7 +460,6 @@ WHERE units NOT BETWEEN before + took AND before + gave ORDER BY ms
 """
 _SHORT_OF_STOCK: Final = re.compile(r"(\S+) is short by \d+ \(ordered \d+, available (-?\d+)\)")
 _SHORT_OF_MONEY: Final = re.compile(r"account \S+ is short by (\d+) ")
-_HELD_STATES: Final = frozenset({"PREPARED", "COMMITTED", "ROLLED_BACK"})
 
 
 class NeverNegativeCheck:
@@ -460,24 +480,19 @@ class NeverNegativeCheck:
         self._moves: list[tuple[str, int, int]] = []
 
     def row(self, service: str, row: LedgerRow) -> None:
-        operation = service, row.operation
-        changes_balances = service in _BOOKS and (operation in HOLDS or operation in CREDITS)
-        # A tombstone has no request
-        if not changes_balances or not isinstance(row.request, dict):
+        is_known = HOLDS.get(service) == row.operation or (service, row.operation) in _CREDITS
+        if service not in _BOOKS or not is_known:
             return
-        if row.state == "REFUSED":
+        if row.state == "REFUSED" and isinstance(row.request, dict):
             seen = [
                 (f"{service} {name}", row.prepared_ms, units, row.transaction)
                 for name, units in _seen(service, row)
             ]
             self._database.executemany("INSERT INTO seen VALUES (?, ?, ?, ?)", seen)
-        elif operation in HOLDS:
-            self._take(service, row)
-        elif row.state == "COMMITTED":
-            self._moves += [
-                (f"{service} {name}", row.finished_ms, units)
-                for name, units in units_of(service, row)
-            ]
+        for ms, _, per_unit, _ in transitions_of(service, row):
+            if sign := per_unit.on_hand - per_unit.held:
+                moved = units_of(service, row).items()
+                self._moves += [(f"{service} {name}", ms, sign * units) for name, units in moved]
         if len(self._moves) >= _CHUNK:
             self._store()
 
@@ -499,67 +514,31 @@ class NeverNegativeCheck:
         (seen,) = self._database.execute("SELECT COUNT(*) FROM seen").fetchone()
         self._report.counts["prefixes"] += prefixes
         self._report.counts["refusals_compared"] += seen
+        oversold = partial(self._report.add, Invariant.NOT_OVERSOLD)
         below = self._database.execute(
             "SELECT name, ms, available FROM running WHERE available < 0 ORDER BY ms, name"
         )
         for name, ms, available in below:
-            self._report.add(
-                Invariant.NOT_OVERSOLD, name, f"{available} available at {ms} ms", weight=-available
-            )
+            oversold(name, f"{available} available at {ms} ms", weight=-available)
         for name, ms, units, txn, least, most in self._database.execute(_WRONGLY_SEEN):
-            text = (
-                f"{txn} was refused at {ms} ms because {units} were available, "
-                f"but the ledger allows {least} to {most}"
-            )
-            self._report.add(
-                Invariant.NOT_OVERSOLD, name, text, weight=max(least - units, units - most)
-            )
-        self._compare(ledgers)
-
-    def _compare(self, ledgers: Mapping[str, LedgerView]) -> None:
+            refused = f"{txn} was refused at {ms} ms because {units} were available"
+            text = f"{refused}, but the ledger allows {least} to {most}"
+            oversold(name, text, weight=max(least - units, units - most))
         ends = dict(self._database.execute("SELECT name, SUM(units) FROM moves GROUP BY name"))
-        for name, available in _available(ledgers):
-            self._report.equal(
-                Invariant.REPLAYED, name, "available in the state", available, ends.pop(name, 0)
-            )
-        for name, available in ends.items():
-            self._report.equal(Invariant.REPLAYED, name, "available in the state", 0, available)
-
-    def _take(self, service: str, row: LedgerRow) -> None:
-        if row.state not in _HELD_STATES:
-            return
-        for name, units in units_of(service, row):
-            self._moves.append((f"{service} {name}", row.prepared_ms, -units))
-            if row.state == "ROLLED_BACK":
-                self._moves.append((f"{service} {name}", row.finished_ms, units))
+        stored, equal = dict(_available(ledgers)), partial(self._report.equal, Invariant.REPLAYED)
+        for name in stored | ends:
+            equal(name, "available in the state", stored.get(name, 0), ends.get(name, 0))
 
     def _store(self) -> None:
         self._database.executemany("INSERT INTO moves VALUES (?, ?, ?)", self._moves)
         self._moves.clear()
 
 
-def units_of(service: str, row: LedgerRow) -> Iterator[tuple[str, int]]:
-    """Yield units by SKU, or minor units by account, of one row of inventory or payment.
-
-    A name may come several times.
-    """
-    request: Mapping[str, Any] = row.request
-    if "lines" not in request:
-        yield request["account"], request["amount_minor"]
-    elif service == "payment":
-        yield from ((line["account"], line["amount_minor"]) for line in request["lines"])
-    elif row.operation == "receive":
-        yield from ((line["sku"], line["quantity"]) for line in request["lines"])
-    elif request.get("to_stock", True):
-        yield from ((sku, quantity) for sku, quantity in request["lines"])
-
-
 def _seen(service: str, row: LedgerRow) -> Iterator[tuple[str, int]]:
     """Yield what was available when a refusal was made, by its message."""
     if service == "inventory":
-        yield from (
-            (sku, int(available)) for sku, available in _SHORT_OF_STOCK.findall(row.message)
-        )
+        for sku, available in _SHORT_OF_STOCK.findall(row.message):
+            yield sku, int(available)
     else:
         for short in _SHORT_OF_MONEY.findall(row.message):
             yield row.request["account"], row.request["amount_minor"] - int(short)

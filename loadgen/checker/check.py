@@ -9,11 +9,12 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from raytx.loadgen.checker.balances import Expected, NeverNegativeCheck, check_amounts, check_states
-from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events, walk_rows
+from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
 from raytx.loadgen.checker.replay import NO_STATES, StateBefore, check_replay
 from raytx.loadgen.checker.report import CheckReport, Invariant
@@ -57,21 +58,16 @@ def check_liveness(
     healed_ms = max((note.wall_ms for note in history.noted(HEALED)), default=0)
     longest_ms = 0
     for logged in found.by_id.values():
-        since_ms = max(healed_ms, logged.begun_ms)
+        violated = partial(report.add, Invariant.LIVE, logged.transaction)
+        took_ms = logged.ended_ms - max(healed_ms, logged.begun_ms)
+        longest_ms = max(longest_ms, took_ms)
         if not logged.ended_ms:
             report.counts["parked" if logged.parked else "open"] += 1
             if settle_ms is not None:
-                report.add(
-                    Invariant.LIVE,
-                    logged.transaction,
-                    f"it is still {logged}{' and parked' if logged.parked else ''}",
-                )
-            continue
-        took_ms = logged.ended_ms - since_ms
-        longest_ms = max(longest_ms, took_ms)
-        if settle_ms is not None and took_ms > settle_ms:
+                violated(f"it is still {logged}{' and parked' if logged.parked else ''}")
+        elif settle_ms is not None and took_ms > settle_ms:
             text = f"it ended {took_ms} ms after the last fault, {settle_ms} ms are allowed"
-            report.add(Invariant.LIVE, logged.transaction, text, weight=took_ms)
+            violated(text, weight=took_ms)
     report.counts["longest_to_end_ms"] = longest_ms
 
 
@@ -91,12 +87,8 @@ def check_caps(limits: Limits, measured: dict[str, int], report: CheckReport) ->
             report.add(Invariant.BOUNDED, pattern, "no value of that name was measured")
         for name, value in named.items():
             if value > most:
-                report.add(
-                    Invariant.BOUNDED,
-                    name,
-                    f"it reached {value:,}, the cap is {most:,}",
-                    weight=value - most,
-                )
+                text = f"it reached {value:,}, the cap is {most:,}"
+                report.add(Invariant.BOUNDED, name, text, weight=value - most)
 
 
 def check_enough(limits: Limits, report: CheckReport) -> None:
@@ -107,13 +99,9 @@ def check_enough(limits: Limits, report: CheckReport) -> None:
         **limits.counts_min,
     }
     for name, least in wanted.items():
-        if report.counts[name] < least:
-            report.add(
-                Invariant.ENOUGH,
-                name,
-                f"{report.counts[name]:,}, but at least {least:,} are required",
-                weight=least - report.counts[name],
-            )
+        if (count := report.counts[name]) < least:
+            text = f"{count:,}, but at least {least:,} are required"
+            report.add(Invariant.ENOUGH, name, text, weight=least - count)
 
 
 LIMITS_DEFAULT: Final = Limits()
@@ -170,17 +158,22 @@ def check_stores(
 ) -> None:
     """Check a history against open stores: everything but the audit, caps and quantities."""
     report.counts["recoveries"] += len(history.noted(RECOVERED))
+    report.counts.update(records=0, ledger_rows=0)
     asked = {operation.key for operation in history.operations if operation.asked}
     expected = Expected(stores.ledgers, asked)
     found = read_log(stores, report, expected.decided)
     expected.close(found.open.values())
-    check_epochs(stores.log, stores.ledgers, report)
+    check_epochs(stores, report)
     check_amounts(check_answers(history, found, report), expected, found, report)
     check_liveness(history, found, limits.settle_ms, report)
     prefixes = NeverNegativeCheck(report)
-    decisions = DecisionCheck(found, stores.log.watermark_ms, app, report, clock_ms=limits.clock_ms)
+    decisions = DecisionCheck(found, stores.log.watermark_ms, app, report, limits.clock_ms)
     versions = VersionCheck(history.reads, report)
-    walk_rows(stores.ledgers.items(), [decisions, prefixes, versions], report)
+    for service, ledger in stores.ledgers.items():
+        for row in ledger.rows():
+            report.counts["ledger_rows"] += 1
+            for row_check in (decisions.row, prefixes.row, versions.row):
+                row_check(service, row)
     prefixes.finish(stores.ledgers)
     versions.finish([name for name, ledger in stores.ledgers.items() if ledger.purged()])
     check_reads(history.reads, found, report)

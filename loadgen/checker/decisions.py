@@ -1,12 +1,12 @@
 """Check the clients' outcomes and the ledgers' rows against the log's decisions."""
 
-from collections.abc import Iterable
-from typing import Protocol
+from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.checker.stores import LedgerView, Logged, Transactions
+from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Call, History, Operation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.core.ids import oldest_id
@@ -57,13 +57,8 @@ def _gather(claim: Claims, operation: Operation, report: CheckReport) -> None:
         claim.submits += 1
         claim.rejections += operation.outcome is Answer.REJECTED
         claim.conflicts += operation.code == ErrorCode.KEY_CONFLICT
-    if (
-        operation.call is Call.SUBMIT
-        and operation.asked
-        and not claim.asked
-        and operation.code != ErrorCode.KEY_CONFLICT
-    ):
-        claim.asked = operation.asked
+    if operation.call is Call.SUBMIT and operation.code != ErrorCode.KEY_CONFLICT:
+        claim.asked = claim.asked or operation.asked
     if operation.outcome not in (Answer.COMMITTED, Answer.ABORTED):
         return
     if claim.outcome is Answer.UNKNOWN:
@@ -85,49 +80,32 @@ def _gather(claim: Claims, operation: Operation, report: CheckReport) -> None:
 def _check_key(
     key: str, claim: Claims, logged: Logged | None, report: CheckReport, *, whole: bool
 ) -> None:
+    not_kept = partial(report.add, Invariant.KEPT, key)
+    received = f"a client received {claim.outcome.name}"
     if claim.outcome is Answer.UNKNOWN:
         _check_unanswered(key, claim, logged, report, whole=whole)
-        return
-    if logged is None:
-        report.add(
-            Invariant.KEPT,
-            key,
-            f"a client received {claim.outcome.name} ({claim.transaction}), "
-            "but the log does not know the key",
-        )
-        return
-    if claim.transaction != logged.transaction:
-        text = (
-            f"a client received {claim.outcome.name} of {claim.transaction}, "
-            f"but the log has bound the key to {logged.transaction}"
-        )
-        report.add(Invariant.KEPT, key, text)
-    if not (logged.committed if claim.outcome is Answer.COMMITTED else logged.aborted):
-        report.add(
-            Invariant.KEPT,
-            key,
-            f"a client received {claim.outcome.name}, but the log says {logged}",
-        )
+    elif logged is None:
+        not_kept(f"{received} ({claim.transaction}), but the log does not know the key")
+    else:
+        if claim.transaction != logged.transaction:
+            bound = f"the log has bound the key to {logged.transaction}"
+            not_kept(f"{received} of {claim.transaction}, but {bound}")
+        if not (logged.committed if claim.outcome is Answer.COMMITTED else logged.aborted):
+            not_kept(f"{received}, but the log says {logged}")
 
 
 def _check_unanswered(
     key: str, claim: Claims, logged: Logged | None, report: CheckReport, *, whole: bool
 ) -> None:
+    not_kept = partial(report.add, Invariant.KEPT, key)
     if claim.conflicts and logged is None:
-        report.add(
-            Invariant.KEPT,
-            key,
-            "a client was refused since the key is bound already, but the log does not know it",
+        not_kept(
+            "a client was refused since the key is bound already, but the log does not know it"
         )
-    refused = claim.submits and claim.rejections == claim.submits
-    if refused:
+    if claim.submits and claim.rejections == claim.submits:
         report.counts["keys_refused"] += 1
         if logged is not None and whole and not claim.conflicts:
-            report.add(
-                Invariant.KEPT,
-                key,
-                f"a client was refused, so nothing may have begun, but the log says {logged}",
-            )
+            not_kept(f"a client was refused, so nothing may have begun, but the log says {logged}")
         return
     state = "absent"
     if logged is not None:
@@ -154,26 +132,6 @@ _APPLIED = frozenset({"COMMITTED", "DONE"})
 _HELD = frozenset({"PREPARED", "ASKED"})
 
 
-class RowCheck(Protocol):
-    """A check that gets every ledger row once."""
-
-    def row(self, service: str, row: LedgerRow) -> None:
-        """Check one row; the rows of one ledger come in id order."""
-
-
-def walk_rows(
-    ledgers: Iterable[tuple[str, LedgerView]], checks: Iterable[RowCheck], report: CheckReport
-) -> None:
-    looking = [check.row for check in checks]
-    for service, ledger in ledgers:
-        rows = 0
-        for row in ledger.rows():
-            rows += 1
-            for look in looking:
-                look(service, row)
-        report.counts["ledger_rows"] += rows
-
-
 class DecisionCheck:
     """Checks rows against decisions (A, K, X, M and H).
 
@@ -182,13 +140,7 @@ class DecisionCheck:
     """
 
     def __init__(
-        self,
-        found: Transactions,
-        watermark_ms: int,
-        app: App,
-        report: CheckReport,
-        *,
-        clock_ms: int = 0,
+        self, found: Transactions, watermark_ms: int, app: App, report: CheckReport, clock_ms: int
     ) -> None:
         self._locking = {service.name for service in app.services if service.is_serializable}
         self._after_abort = {
@@ -196,77 +148,51 @@ class DecisionCheck:
         }
         self._found, self._report, self._clock_ms = found.by_id, report, clock_ms
         self._purged_below = oldest_id(watermark_ms)
-        self._service = ""
-        self._previous = ("", "")
+        self._previous: dict[str, tuple[str, str]] = {}
 
     def row(self, service: str, row: LedgerRow) -> None:
-        self._check_order(service, row)
-        logged = self._found.get(row.transaction)
-        if logged is None:
-            if row.transaction >= self._purged_below or row.state in _HELD:
-                self._violation(Invariant.KEPT, service, row, "the log has no such transaction")
-            return
-        self._check_decision(service, row, logged)
-        self._check_times(service, row, logged)
+        """Check one row; the rows of one ledger come in id order."""
+        for invariant, problem in self._problems(service, row):
+            text = f"step {row.step!r} at {service} is {row.state}: {problem}"
+            self._report.add(invariant, row.transaction, text)
 
-    def _check_order(self, service: str, row: LedgerRow) -> None:
-        if service != self._service:
-            self._service, self._previous = service, ("", "")
-        key = (row.transaction, row.step)
-        if key <= self._previous:
-            self._violation(
-                Invariant.EXACTLY_ONCE, service, row, "it is there twice, or out of order"
-            )
-        self._previous = key
+    def _problems(self, service: str, row: LedgerRow) -> Iterator[tuple[Invariant, str]]:
+        previous, self._previous[service] = self._previous.get(service), (row.transaction, row.step)
+        if previous and (row.transaction, row.step) <= previous:
+            yield Invariant.EXACTLY_ONCE, "it is there twice, or out of order"
+        if (logged := self._found.get(row.transaction)) is not None:
+            yield from self._against_decision(service, row, logged)
+            yield from ((Invariant.LEGAL, text) for text in self._wrong_times(row, logged))
+        elif row.transaction >= self._purged_below or row.state in _HELD:
+            yield Invariant.KEPT, "the log has no such transaction"
 
-    def _check_decision(self, service: str, row: LedgerRow, logged: Logged) -> None:
+    def _against_decision(
+        self, service: str, row: LedgerRow, logged: Logged
+    ) -> Iterator[tuple[Invariant, str]]:
         commits, says = logged.commits(row.step), f"the log says {logged}"
+        is_over = logged.ended_ms and not logged.moving and row.step not in logged.resolved
         if logged.committed and not commits:
             says += " without this step"
         if (logged.saga, row.step) in self._after_abort and not commits:
             if not logged.aborted:
-                self._violation(Invariant.ATOMIC, service, row, says)
+                yield Invariant.ATOMIC, says
         elif row.state in _APPLIED and not commits:
-            invariant = Invariant.KEPT if logged.aborted else Invariant.ATOMIC
-            self._violation(invariant, service, row, says)
+            yield Invariant.KEPT if logged.aborted else Invariant.ATOMIC, says
         elif row.state in ("ROLLED_BACK", "REFUSED", "ASKED") and commits:
-            self._violation(Invariant.ATOMIC, service, row, says)
+            yield Invariant.ATOMIC, says
         elif row.state == "ROLLED_BACK" and logged.decision is None:
-            self._violation(Invariant.ATOMIC, service, row, "nothing was decided")
+            yield Invariant.ATOMIC, "nothing was decided"
         elif logged.flow and row.step not in logged.flow.steps and service not in self._locking:
-            self._violation(Invariant.LEGAL, service, row, "no record of its flow has the step")
-        elif (
-            row.state in _HELD
-            and logged.ended_ms
-            and not logged.moving
-            and row.step not in logged.resolved
-        ):
-            self._violation(
-                Invariant.NO_ORPHAN, service, row, f"its transaction has ended {logged}"
-            )
+            yield Invariant.LEGAL, "no record of its flow has the step"
+        elif row.state in _HELD and is_over:
+            yield Invariant.NO_ORPHAN, f"its transaction has ended {logged}"
 
-    def _check_times(self, service: str, row: LedgerRow, logged: Logged) -> None:
-        if row.prepared_ms + self._clock_ms < logged.begun_ms:
-            early_ms = logged.begun_ms - row.prepared_ms
-            text = f"it was written {early_ms} ms before its transaction began"
-            self._violation(Invariant.LEGAL, service, row, text)
-        held = row.state in _HELD
-        if (row.finished_ms == 0) is not held or (
-            not held and row.finished_ms + self._clock_ms < row.prepared_ms
-        ):
-            self._violation(
-                Invariant.LEGAL,
-                service,
-                row,
-                f"prepared at {row.prepared_ms} ms, finished at {row.finished_ms} ms",
-            )
+    def _wrong_times(self, row: LedgerRow, logged: Logged) -> Iterator[str]:
+        if (early_ms := logged.begun_ms - row.prepared_ms) > self._clock_ms:
+            yield f"it was written {early_ms} ms before its transaction began"
+        held, is_reversed = row.state in _HELD, row.prepared_ms - row.finished_ms > self._clock_ms
+        if (row.finished_ms == 0) is not held or (is_reversed and not held):
+            yield f"prepared at {row.prepared_ms} ms, finished at {row.finished_ms} ms"
         decided = row.state in _APPLIED or row.state == "ROLLED_BACK"
-        if decided and logged.decided_ms and row.finished_ms + self._clock_ms < logged.decided_ms:
-            early_ms = logged.decided_ms - row.finished_ms
-            text = f"it took effect {early_ms} ms before the decision was stored"
-            self._violation(Invariant.LEGAL, service, row, text)
-
-    def _violation(self, invariant: Invariant, service: str, row: LedgerRow, text: str) -> None:
-        self._report.add(
-            invariant, row.transaction, f"step {row.step!r} at {service} is {row.state}: {text}"
-        )
+        if decided and (early_ms := logged.decided_ms - row.finished_ms) > self._clock_ms:
+            yield f"it took effect {early_ms} ms before the decision was stored"

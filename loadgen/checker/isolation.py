@@ -21,13 +21,14 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raytx.loadgen.checker.balances import CREDITS, HOLDS, units_of
+from raytx.loadgen.checker.balances import transitions_of
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Read
-from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance
+from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.checkers.anomalies import Access, Transaction, find_anomalies
 from raytx.orchestrator.runtime.participant import LedgerRow
@@ -35,9 +36,6 @@ from raytx.orchestrator.runtime.participant import LedgerRow
 # Phase of an order that was held and is absent again
 _RELEASED = "RELEASED"
 _FIELDS: Final = Balance._fields
-# How each transition of one unit changes these fields
-_HOLD, _SELL, _RELEASE = (0, 1, 0, 0, 0), (-1, -1, 1, 0, 0), (0, -1, 0, 0, 0)
-_CREDIT: Final = {"returned": (1, 0, 0, 1, 0), "received": (1, 0, 0, 0, 1)}
 # Balances, or the phase of an order
 Value = tuple[int, ...] | str
 
@@ -116,71 +114,39 @@ def _check_phase(
 
 
 class VersionCheck:
-    """Collects the transitions of the keys that were read, then checks G; a `RowCheck`."""
+    """Collects the transitions of the keys that were read, then checks G."""
 
     def __init__(self, reads: Sequence[Read], report: CheckReport) -> None:
         self._reads, self._report = reads, report
         self._wanted: defaultdict[str, set[str]] = defaultdict(set)
         for read in reads:
             self._wanted[read.service].update(_observed(read))
-        self._moves: defaultdict[str, defaultdict[str, list[_Move]]] = defaultdict(
-            lambda: defaultdict(list)
-        )
+        self._moves: defaultdict[tuple[str, str], list[_Move]] = defaultdict(list)
 
     def row(self, service: str, row: LedgerRow) -> None:
-        if (
-            service not in self._wanted
-            or row.state in ("ASKED", "REFUSED")
-            or not isinstance(row.request, dict)
-        ):
+        if service not in self._wanted:
             return
-        if (service, row.operation) in HOLDS:
-            order = f"order {row.request['order_id']}"
-            self._move(service, row, _HOLD, order, HELD, last=False)
-            if row.state == "COMMITTED":
-                self._move(service, row, _SELL, order, SETTLED, last=True)
-            elif row.state != "PREPARED":
-                self._move(service, row, _RELEASE, order, ABSENT, last=True)
-        elif row.state == "COMMITTED" and (service, row.operation) in CREDITS:
-            self._move(service, row, _CREDIT[CREDITS[service, row.operation]], "", "", last=True)
+        wanted, moves = self._wanted[service], self._moves
+        for ms, last, per_unit, phase in transitions_of(service, row):
+            if phase is not None and (order := f"order {row.request['order_id']}") in wanted:
+                moves[service, order].append(_Move(ms, last, phase))
+            for name, units in units_of(service, row).items():
+                if (key := f"balance {name}") in wanted:
+                    change = tuple(units * part for part in per_unit)
+                    moves[service, key].append(_Move(ms, last, change))
 
     def finish(self, purged: Collection[str]) -> None:
         for service in self._wanted:
             if service in purged:
                 self._report.left_out.append(f"dependencies at {service}: rows were purged")
                 continue
-            chains = {name: _Chain(self._moves[service][name]) for name in self._wanted[service]}
+            chains = {name: _Chain(self._moves[service, name]) for name in self._wanted[service]}
             reads = [read for read in self._reads if read.service == service]
             history = [*_writers(service, chains), *self._readers(service, reads, chains)]
             for found in find_anomalies(history):
-                self._report.add(
-                    Invariant.ACYCLIC,
-                    service,
-                    f"{found.anomaly}: {found.text}",
-                    weight=len(found.names),
-                )
+                text = f"{found.anomaly}: {found.text}"
+                self._report.add(Invariant.ACYCLIC, service, text, weight=len(found.names))
             self._report.counts["dependencies_of"] += len(history)
-
-    def _move(
-        self,
-        service: str,
-        row: LedgerRow,
-        effect: tuple[int, ...],
-        order: str,
-        phase: str,
-        *,
-        last: bool,
-    ) -> None:
-        wanted, moves = self._wanted[service], self._moves[service]
-        ms = row.finished_ms if last else row.prepared_ms
-        if order in wanted:
-            moves[order].append(_Move(ms, last, phase))
-        if service != "shipping":
-            totals: Counter[str] = Counter()
-            for name, units in units_of(service, row):
-                totals[f"balance {name}"] += units
-            for name in totals.keys() & wanted:
-                moves[name].append(_Move(ms, last, tuple(totals[name] * part for part in effect)))
 
     def _readers(
         self, service: str, reads: Iterable[Read], chains: Mapping[str, _Chain]
@@ -209,7 +175,6 @@ class VersionCheck:
 
 class _Move(NamedTuple):
     ms: int
-    # Whether it is its row's last one; that comes after the first, also in the same millisecond
     last: bool
     # What it adds to the balances, or the phase of the order from then on
     value: Value
@@ -224,9 +189,8 @@ class _Chain:
         # Milliseconds with several transitions: the value before, and the changes
         self._crowded: list[tuple[Value, list[Value]]] = []
         value: Value = ()
-        for ms, group in groupby(
-            sorted(moves, key=lambda move: (move.ms, move.last)), key=lambda move: move.ms
-        ):
+        moves.sort(key=attrgetter("ms", "last"))
+        for ms, group in groupby(moves, key=attrgetter("ms")):
             changes = [move.value for move in group]
             if len(changes) > 1:
                 self._crowded.append((value, changes))
@@ -296,8 +260,4 @@ def _observed(read: Read) -> dict[str, Value]:
 
 
 def _shown(value: Value) -> str:
-    return (
-        (value or "it absent")
-        if isinstance(value, str)
-        else str(dict(zip(_FIELDS, value, strict=True)))
-    )
+    return (value or "it absent") if isinstance(value, str) else str(Balance(*value)._asdict())

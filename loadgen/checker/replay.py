@@ -10,9 +10,10 @@ if the final state differs.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
-from itertools import groupby
+from functools import partial
+from itertools import groupby, islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -43,22 +44,15 @@ NO_STATES: Final[Mapping[str, StateBefore]] = {}
 def read_state_before(data_dir: Path, app: App, rows_max: int) -> dict[str, StateBefore]:
     found: dict[str, StateBefore] = {}
     for name, service in app.by_service.items():
-        with closing(service.reader(place_at(data_dir).read_service(name))) as reader:
-            earlier = _read(reader, rows_max) if isinstance(reader, LedgerView) else None
-        if earlier is not None and earlier.rows:
-            found[name] = earlier
+        with closing(service.reader(place_at(data_dir).read_service(name))) as ledger:
+            if not isinstance(ledger, LedgerView):
+                continue
+            first = islice(ledger.rows(), rows_max + 1)
+            rows = {(row.transaction, row.step): row.state for row in first}
+            if 0 < len(rows) <= rows_max:
+                state = {key: encode_value(key, value) for key, value in ledger.state().items()}
+                found[name] = StateBefore(state, rows)
     return found
-
-
-def _read(ledger: LedgerView, rows_max: int) -> StateBefore | None:
-    rows: dict[tuple[str, str], str] = {}
-    for row in ledger.rows():
-        rows[row.transaction, row.step] = row.state
-        if len(rows) > rows_max:
-            return None
-    return StateBefore(
-        {key: encode_value(key, value) for key, value in ledger.state().items()}, rows
-    )
 
 
 OWN_TABLES = "its state is in tables of its own, which only its audit checks"
@@ -143,18 +137,14 @@ def _replay(
     return report
 
 
-def _transitions(row: LedgerRow, before: str) -> list[_Transition]:
+def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
     # These states change nothing
     if row.state in ("ASKED", "REFUSED", before) or not isinstance(row.request, dict):
-        return []
-    first = (
-        []
-        if before not in ("", "ASKED")
-        else [_Transition(row.prepared_ms, False, row.transaction, row.step)]
-    )
-    if row.state in ("PREPARED", "DONE"):
-        return first
-    return [*first, _Transition(row.finished_ms, True, row.transaction, row.step)]
+        return
+    if before in ("", "ASKED"):
+        yield _Transition(row.prepared_ms, False, row.transaction, row.step)
+    if row.state not in ("PREPARED", "DONE"):
+        yield _Transition(row.finished_ms, True, row.transaction, row.step)
 
 
 class _RowsAhead:
@@ -234,18 +224,15 @@ def _run(operation: Operation, state: State, row: LedgerRow, *, last: bool) -> b
 def _compare(
     name: str, replayed: Mapping[str, Any], live: Mapping[str, Any], report: CheckReport
 ) -> None:
-    missing = set(replayed)
+    violated, missing = partial(report.add, Invariant.REPLAYED), set(replayed)
     for key, value in live.items():
         missing.discard(key)
         expected = replayed.get(key)
-        if expected is None:
-            report.add(Invariant.REPLAYED, key, f"{name} has {value}, its ledger gives no value")
-        elif not _same(value, expected):
-            report.add(Invariant.REPLAYED, key, f"{name} has {value}, its ledger gives {expected}")
+        if expected is None or not _same(value, expected):
+            gives = "no value" if expected is None else expected
+            violated(key, f"{name} has {value}, its ledger gives {gives}")
     for key in sorted(missing):
-        report.add(
-            Invariant.REPLAYED, key, f"{name} does not have it, its ledger gives {replayed[key]}"
-        )
+        violated(key, f"{name} does not have it, its ledger gives {replayed[key]}")
 
 
 def _same(one: Any, other: Any) -> bool:
@@ -254,13 +241,8 @@ def _same(one: Any, other: Any) -> bool:
     Entries of one millisecond have no known order.
     """
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(
-            _same(value, other[key]) for key, value in one.items()
-        )
-    if (
-        isinstance(one, list)
-        and isinstance(other, list)
-        and all(isinstance(text, str) for text in one)
-    ):
+        return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
+    is_texts = isinstance(one, list) and all(isinstance(text, str) for text in one)
+    if is_texts and isinstance(other, list):
         return sorted(one) == sorted(map(str, other))
     return bool(one == other)

@@ -2,12 +2,13 @@
 
 from collections import Counter
 from enum import StrEnum
-from typing import Any, Final, Self
+from typing import Any, Self
 
 import msgspec
 from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 
 class Invariant(StrEnum):
@@ -39,9 +40,6 @@ class Invariant(StrEnum):
         return invariant
 
 
-_SEVERITY: Final = {invariant: rank for rank, invariant in enumerate(Invariant)}
-
-
 def verdict(what: str, *, ok: bool) -> str:
     return f"[bold green]{what} ok[/bold green]" if ok else f"[bold red]{what} FAILED[/bold red]"
 
@@ -58,11 +56,8 @@ class Violation(msgspec.Struct, frozen=True):
     weight: int = 1
 
     def __str__(self) -> str:
-        return (
-            f"{self.invariant} {self.about}: {self.text}"
-            if self.about
-            else f"{self.invariant} {self.text}"
-        )
+        about = f" {self.about}:" if self.about else ""
+        return f"{self.invariant}{about} {self.text}"
 
 
 class Findings(msgspec.Struct):
@@ -90,9 +85,7 @@ class CheckReport(msgspec.Struct):
 
     @property
     def worst(self) -> Violation | None:
-        if not self.findings:
-            return None
-        return self.findings[min(self.findings, key=_SEVERITY.__getitem__)].worst
+        return next((self.findings[one].worst for one in Invariant if one in self.findings), None)
 
     def add(
         self, invariant: Invariant, about: str, text: str, *, weight: int = 1, times: int = 1
@@ -109,12 +102,8 @@ class CheckReport(msgspec.Struct):
     def equal(self, invariant: Invariant, about: str, what: str, found: int, expected: int) -> None:
         """Add a violation if two numbers differ; its weight is the difference."""
         if found != expected:
-            self.add(
-                invariant,
-                about,
-                f"{what} is {found}, must be {expected}",
-                weight=abs(found - expected),
-            )
+            text = f"{what} is {found}, must be {expected}"
+            self.add(invariant, about, text, weight=abs(found - expected))
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -132,24 +121,16 @@ class CheckReport(msgspec.Struct):
         }
 
     def render(self) -> RenderableType:
-        examined = ", ".join(
-            f"{name.replace('_', ' ')} {count:,}" for name, count in self.counts.items()
-        )
-        notes = [f"[dim]not checked: {escape(text)}[/dim]" for text in self.left_out]
+        counts = (f"{name.replace('_', ' ')} {count:,}" for name, count in self.counts.items())
+        notes = [", ".join(counts), *(f"not checked: {text}" for text in self.left_out)]
+        head, dimmed = verdict("history", ok=True), Text("\n".join(notes), "dim")
         if self.ok:
-            head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants hold"
-            return Group(head, f"[dim]{examined}[/dim]", *notes)
-        table = Table(
-            "", "invariant", "count", "first", "worst", title="broken", title_justify="left"
-        )
-        for invariant in sorted(self.findings, key=_SEVERITY.__getitem__):
+            return Group(f"{head}: {len(Invariant)} invariants hold", dimmed)
+        table = Table("", "invariant", "count", "first", "worst")
+        for invariant in filter(self.findings.__contains__, Invariant):
             found = self.findings[invariant]
             first = escape(str(found.first))
             worst = "" if found.worst is found.first else escape(str(found.worst))
             table.add_row(invariant.value, invariant.meaning, f"{found.count:,}", first, worst)
-        return Group(
-            f"[bold red]history BROKEN[/bold red]: {self.violations:,} violations",
-            table,
-            f"[dim]{examined}[/dim]",
-            *notes,
-        )
+        head = f"[bold red]history BROKEN[/bold red]: {self.violations:,} violations"
+        return Group(head, table, dimmed)

@@ -7,45 +7,21 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.orchestrator.core import records
 from raytx.orchestrator.core.ids import epoch_of, oldest_id, partition_of, partition_of_key
-from raytx.orchestrator.core.records import (
-    Act,
-    Begun,
-    CancelledKey,
-    Decided,
-    Decision,
-    Ended,
-    Parked,
-    Resolved,
-    Signalled,
-    Staged,
-    Woken,
-)
+from raytx.orchestrator.core.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
-
-
-class LogView(Protocol):
-    """The part of the transaction log that the checker reads; `LogReader` fits."""
-
-    @property
-    def watermark_ms(self) -> int:
-        """Return the Unix ms before which ended transactions may have been purged."""
-
-    def records(self) -> Iterator[StoredRecord]:
-        """Yield all records in the order in which they became durable."""
-
-    def epochs(self) -> dict[int, int]:
-        """Return the current epoch by partition."""
 
 
 @runtime_checkable
@@ -73,7 +49,7 @@ class Stores:
     transactions that ended later.
     """
 
-    log: LogView
+    log: LogReader
     ledgers: Mapping[str, LedgerView]
     settled_sequence: int = sys.maxsize
 
@@ -204,22 +180,17 @@ def read_log(stores: Stores, report: CheckReport, on_decided: OnDecided) -> Tran
     for stored in stores.log.records():
         reading.take(stored)
     report.counts["transactions"] = len(reading.found.by_id)
-    report.counts["records"] = reading.records
     return reading.found
 
 
-def check_epochs(log: LogView, ledgers: Mapping[str, LedgerView], report: CheckReport) -> None:
+def check_epochs(stores: Stores, report: CheckReport) -> None:
     """Check F: no service has seen an epoch that the log never assigned."""
-    given = log.epochs()
-    for service, ledger in ledgers.items():
+    given = stores.log.epochs()
+    for service, ledger in stores.ledgers.items():
         for partition, epoch in ledger.epochs().items():
-            if epoch > given.get(partition, 0):
-                report.add(
-                    Invariant.FENCED,
-                    service,
-                    f"it has seen epoch {epoch} of partition {partition}, the log assigned at most "
-                    f"{given.get(partition, 0)}",
-                )
+            if epoch > (most := given.get(partition, 0)):
+                seen = f"it has seen epoch {epoch} of partition {partition}"
+                report.add(Invariant.FENCED, service, f"{seen}, the log assigned at most {most}")
 
 
 class _Reading:
@@ -227,18 +198,16 @@ class _Reading:
         log = stores.log
         self._settled_sequence = stores.settled_sequence
         self.found = Transactions()
-        self.records = 0
         self._report, self._on_decided = report, on_decided
         self._given = log.epochs()
         self._highest: dict[int, int] = {}
         self._purged_below = oldest_id(log.watermark_ms)
         self._undecided: dict[str, Begun] = {}
-        self._sagas: dict[str, str] = {}
 
     def take(self, stored: StoredRecord) -> None:
-        if not self.records and stored.sequence != 1:
+        if not self._report.counts["records"] and stored.sequence != 1:
             self.found.whole = False
-        self.records += 1
+        self._report.counts["records"] += 1
         record = stored.record
         if isinstance(record, Begun):
             self._begun(record, stored)
@@ -246,9 +215,11 @@ class _Reading:
         known = self.found.by_id.get(record.transaction)
         if known is None:
             if record.transaction >= self._purged_below:
-                self._illegal(record.transaction, stored, "its transaction never began")
-        elif known.ended_ms and not (known.resolved and isinstance(record, (Parked, Act))):
-            self._illegal(record.transaction, stored, "its transaction has ended already")
+                self._illegal(stored, "its transaction never began")
+        elif known.ended_ms and not (
+            known.resolved and isinstance(record, (records.Parked, records.Act))
+        ):
+            self._illegal(stored, "its transaction has ended already")
         else:
             self._advance(known, stored)
 
@@ -256,28 +227,24 @@ class _Reading:
         record = stored.record
         if isinstance(record, Decided):
             self._decided(known, record, stored)
-        elif isinstance(record, Ended):
+        elif isinstance(record, records.Ended):
             self._ended(known, stored)
-        elif isinstance(record, (Parked, Resolved)):
+        elif isinstance(record, (records.Parked, records.Resolved)):
             self._parked(known, record, stored)
         elif isinstance(record, (Staged, Woken, Signalled)):
             if problem := self._flow_record(known, record):
-                self._illegal(record.transaction, stored, problem)
-        elif isinstance(record, CancelledKey):
-            self._illegal(
-                record.transaction,
-                stored,
-                "it must be stored as the records that it stands for, never as itself",
-            )
+                self._illegal(stored, problem)
+        elif isinstance(record, records.CancelledKey):
+            self._illegal(stored, "it must be stored as the records that it stands for")
 
     def _begun(self, record: Begun, stored: StoredRecord) -> None:
         transaction = record.transaction
         if transaction in self.found.by_id:
-            self._illegal(transaction, stored, "its transaction began already")
+            self._illegal(stored, "its transaction began already")
             return
         self._check_identity(record)
         # Share equal texts, which saves memory
-        saga = self._sagas.setdefault(record.saga, record.saga)
+        saga = sys.intern(record.saga)
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
         logged.flow = FlowFacts() if record.is_flow else None
@@ -289,25 +256,15 @@ class _Reading:
         self.found.open[transaction] = self._undecided[transaction] = record
 
     def _check_identity(self, record: Begun) -> None:
-        transaction = record.transaction
-        partition, epoch = partition_of(transaction), epoch_of(transaction)
+        fenced = partial(self._report.add, Invariant.FENCED, record.transaction)
+        partition, epoch = partition_of(record.transaction), epoch_of(record.transaction)
+        began = f"it began in epoch {epoch} of partition {partition}"
         if partition != partition_of_key(record.key):
-            self._report.add(
-                Invariant.FENCED,
-                transaction,
-                f"it is of partition {partition}, but its key of {partition_of_key(record.key)}",
-            )
-        highest = self._highest.get(partition, 0)
-        if epoch < highest:
-            text = (
-                f"it began in epoch {epoch} of partition {partition} after one in epoch {highest}"
-            )
-            self._report.add(Invariant.FENCED, transaction, text, weight=highest - epoch)
+            fenced(f"it is of partition {partition}, but its key of {partition_of_key(record.key)}")
+        if epoch < (highest := self._highest.get(partition, 0)):
+            fenced(f"{began} after one in epoch {highest}", weight=highest - epoch)
         if epoch > self._given.get(partition, 0):
-            text = (
-                f"it began in epoch {epoch} of partition {partition}, which the log never assigned"
-            )
-            self._report.add(Invariant.FENCED, transaction, text)
+            fenced(f"{began}, which the log never assigned")
         self._highest[partition] = max(highest, epoch)
 
     def _decided(self, known: Logged, record: Decided, stored: StoredRecord) -> None:
@@ -336,29 +293,27 @@ class _Reading:
             return f"its transaction is {known} already"
         return known.flow.stage(record) if isinstance(record, Staged) else known.flow.signal(record)
 
-    def _parked(self, known: Logged, record: Parked | Resolved, stored: StoredRecord) -> None:
+    def _parked(
+        self, known: Logged, record: records.Parked | records.Resolved, stored: StoredRecord
+    ) -> None:
         """Apply an operator's record, which may only confirm the decision."""
-        if isinstance(record, Parked):
+        if isinstance(record, records.Parked):
             if not record.is_wait:
                 known.parked = bool(record.code)
                 known.resolved -= {record.step}
             return
         if record.decision is not known.decision:
-            self._illegal(
-                known.transaction,
-                stored,
-                f"it says {record.decision.name}, but its transaction is {known}",
-            )
+            self._illegal(stored, f"it says {record.decision.name}, but its transaction is {known}")
         known.parked = False
         known.resolved |= {record.step}
 
     def _ended(self, known: Logged, stored: StoredRecord) -> None:
         if known.decision is None:
-            self._illegal(known.transaction, stored, "it ends before a decision")
+            self._illegal(stored, "it ends before a decision")
         known.ended_ms, known.moving = stored.at_ms, stored.sequence > self._settled_sequence
         if not known.moving:
             self.found.open.pop(known.transaction, None)
 
-    def _illegal(self, transaction: str, stored: StoredRecord, text: str) -> None:
-        kind = type(stored.record).__name__
+    def _illegal(self, stored: StoredRecord, text: str) -> None:
+        transaction, kind = stored.record.transaction, type(stored.record).__name__
         self._report.add(Invariant.LEGAL, transaction, f"record {stored.sequence} ({kind}): {text}")

@@ -7,11 +7,13 @@ until they are settled or gone. `raytx.loadgen.checker` checks whether a reader 
 import random
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, Self, runtime_checkable
+from typing import Any, Final, NamedTuple, Self, cast
 
+from raytx.actors.runtime.store_reader import StoreReader
 from raytx.loadgen.clients.history import HistoryWriter
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
@@ -30,18 +32,9 @@ LOOKS_AFTER: Final = 5
 SETTLED: Final = "SETTLED"
 HELD: Final = "HELD"
 ABSENT: Final = ""
-
-
-@runtime_checkable
-class Watchable(Protocol):
-    """The part of a snapshot that is read; `raytx.actors.runtime.store_reader.StoreReader` fits."""
-
-    def held(self) -> Iterator[LedgerRow]:
-        """Yield the rows that are PREPARED."""
-
-    def state(self) -> Mapping[str, Any]: ...
-
-    def close(self) -> None: ...
+# The operation that holds at prepare, by service
+HOLDS: Final = {"inventory": "reserve", "payment": "authorize", "shipping": "create"}
+_ORDER_KEYS: Final = {"inventory": "order", "payment": "payment", "shipping": "shipment"}
 
 
 class Balance(NamedTuple):
@@ -71,14 +64,14 @@ class View:
     """Reads the snapshots of one service and remembers the orders that it follows."""
 
     def __init__(self, service: str, seed: int = 1) -> None:
-        self._operation, self._units, self._balances, self._key, self._phase = _SERVICES[service]
+        self._service, self._key = service, _ORDER_KEYS[service]
         self._random = random.Random(seed)
         # Remaining reads by order
         self._followed: dict[str, int] = {}
 
-    def look(self, snapshot: Watchable) -> Seen:
-        rows = [row for row in snapshot.held() if row.operation == self._operation]
-        units = {row.transaction: self._units(row.request) for row in rows}
+    def look(self, snapshot: StoreReader) -> Seen:
+        rows = [row for row in snapshot.held() if row.operation == HOLDS[self._service]]
+        units = {row.transaction: units_of(self._service, row) for row in rows}
         names = sorted({name for held in units.values() for name in held})
         chosen = set(self._random.sample(names, min(NAMES_MAX, len(names))))
         held = {
@@ -87,36 +80,27 @@ class View:
             if (shown := {name: amount for name, amount in all_held.items() if name in chosen})
         }
         state = snapshot.state()
-        books = {name: self._balances(state, name) for name in sorted(chosen)}
+        books = {name: _balance(self._service, state, name)._asdict() for name in sorted(chosen)}
         for row in rows:
-            self._follow(row.request["order_id"])
-        phases = {order: self._phase(state.get(f"{self._key}/{order}")) for order in self._followed}
+            if len(self._followed) < ORDERS_MAX:
+                self._followed.setdefault(row.request["order_id"], LOOKS_AFTER)
+        phases = {order: _phase(state.get(f"{self._key}/{order}")) for order in self._followed}
         for order, phase in phases.items():
             self._followed[order] -= phase != HELD
             if not self._followed[order]:
                 del self._followed[order]
         return Seen(held, books, phases)
 
-    def _follow(self, order: str) -> None:
-        if len(self._followed) < ORDERS_MAX:
-            self._followed.setdefault(order, LOOKS_AFTER)
-
 
 class SnapshotWatcher:
     """While in the context, a thread reads every service, in rounds at least `pause_s` apart."""
 
     def __init__(
-        self,
-        data_dir: Path,
-        app: App,
-        history: HistoryWriter,
-        *,
-        pause_s: float = PAUSE_S,
-        seed: int = 1,
+        self, data_dir: Path, app: App, history: HistoryWriter, *, pause_s: float = PAUSE_S
     ) -> None:
         self._place, self._app = place_at(data_dir), app
         self._history, self._pause_s = history, pause_s
-        self._views = {name: View(name, seed) for name in _SERVICES if name in app.by_service}
+        self._views = {name: View(name) for name in HOLDS if name in app.by_service}
         self._failure: Exception | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raytx-watcher", daemon=True)
@@ -133,18 +117,15 @@ class SnapshotWatcher:
             raise self._failure
 
     def _run(self) -> None:
+        pause_s = self._pause_s
         try:
-            self._watch()
+            while not self._stop.wait(pause_s):
+                began_s = time.thread_time()
+                for service, view in self._views.items():
+                    self._look(service, view)
+                pause_s = max(self._pause_s, (time.thread_time() - began_s) / SHARE)
         except Exception as error:  # noqa: BLE001 - `__exit__` raises it
             self._failure = error
-
-    def _watch(self) -> None:
-        pause_s = self._pause_s
-        while not self._stop.wait(pause_s):
-            began_s = time.thread_time()
-            for service, view in self._views.items():
-                self._look(service, view)
-            pause_s = max(self._pause_s, (time.thread_time() - began_s) / SHARE)
 
     def _look(self, service: str, view: View) -> None:
         try:
@@ -154,47 +135,35 @@ class SnapshotWatcher:
             # checkpoint: the next round tries again
             return
         with closing(reader):
-            assert isinstance(reader, Watchable)
-            seen = view.look(reader)
+            seen = view.look(cast("StoreReader", reader))
         if any(seen):
-            self._history.read(service, held=seen.held, books=seen.books, phases=seen.phases)
+            self._history.read(service, **seen._asdict())
 
 
-def _stock(request: Mapping[str, Any]) -> dict[str, int]:
-    units: dict[str, int] = {}
-    for sku, quantity in request["lines"]:
-        units[sku] = units.get(sku, 0) + quantity
+def units_of(service: str, row: LedgerRow) -> Counter[str]:
+    """Return the units by SKU, or the minor units by account, that a row of the shop moves."""
+    request, units = row.request, Counter[str]()
+    if service == "payment":
+        for line in request.get("lines", [request]):
+            units[line["account"]] += line["amount_minor"]
+    elif row.operation == "receive":
+        for line in request["lines"]:
+            units[line["sku"]] += line["quantity"]
+    elif service == "inventory" and request.get("to_stock", True):
+        for sku, quantity in request["lines"]:
+            units[sku] += quantity
     return units
 
 
-def _money(request: Mapping[str, Any]) -> dict[str, int]:
-    return {request["account"]: request["amount_minor"]}
-
-
-def _nothing(*_: Any) -> dict[str, int]:
-    return {}
-
-
-def _sku(state: Mapping[str, Any], name: str) -> dict[str, int]:
-    return Balance._make(state[f"sku/{name}"])._asdict()
-
-
-def _account(state: Mapping[str, Any], name: str) -> dict[str, int]:
-    return Balance.of_payment(state[f"account/{name}"])._asdict()
-
-
-def _order_phase(record: Any) -> str:
-    return ABSENT if record is None else HELD if record == "RESERVED" else SETTLED
+def _balance(service: str, state: Mapping[str, Any], name: str) -> Balance:
+    if service == "payment":
+        return Balance.of_payment(state[f"account/{name}"])
+    return Balance._make(state[f"sku/{name}"])
 
 
 def _phase(record: Any) -> str:
-    return ABSENT if record is None else HELD if record["phase"] in ("HELD", "CREATED") else SETTLED
-
-
-# By service: the operation that holds, the units that a request holds, the balances of a SKU or
-# account, the prefix of an order's key, and the order's phase
-_SERVICES: Final = {
-    "inventory": ("reserve", _stock, _sku, "order", _order_phase),
-    "payment": ("authorize", _money, _account, "payment", _phase),
-    "shipping": ("create", _nothing, _nothing, "shipment", _phase),
-}
+    if record is None:
+        return ABSENT
+    # Inventory stores a text while it holds, and then a record without a phase
+    phase = record if isinstance(record, str) else record.get("phase")
+    return HELD if phase in ("RESERVED", "HELD", "CREATED") else SETTLED
