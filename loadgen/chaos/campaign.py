@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -23,12 +24,13 @@ from rich.console import Console
 
 from raytx.actors.service import Service
 from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
+from raytx.loadgen.chaos.fault_plan import Kind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused
 from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
-from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView
+from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.workloads.apps import APPEND, MIXED
@@ -67,9 +69,13 @@ class Fault(ABC):
 
     # Set by the runner before the first round
     campaign: Campaign
+    # The fault that every round must have had, if there is one
+    kind: Kind | None = None
 
     def __init__(self, options: ChaosOptions, rounds: int) -> None:
         self.options, self.rounds, self.seconds = options, rounds, rounds * ROUND_S
+        self.counts: Counter[str] = Counter()
+        self.required = RequiredFaults(others={self.kind: rounds} if self.kind else {})
         self.draw = random.Random(options.seed)
         # The outcomes without which the run proves nothing
         self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
@@ -106,8 +112,8 @@ class Fault(ABC):
         """Mark the outcomes that the fault may lose, before the history is checked."""
 
     @abstractmethod
-    def verify(self, report: ChaosReport) -> None:
-        """Add the required faults, counts and failures of this kind of run to the report."""
+    def verify(self) -> Iterator[str]:
+        """Complete `counts`, and yield the failures that are particular to this kind of run."""
 
 
 def run_campaign(fault: Fault, console: Console) -> ChaosReport:
@@ -219,6 +225,7 @@ class Campaign:
             replay=options.replay(),
             planned=fault.rounds,
             faults=self.view.faults,
+            required=fault.required,
             terminal_s_max=terminal_s_max(self._app) + (WAIT_MS / 1_000 if load.flows else 0),
         )
 
@@ -284,7 +291,8 @@ class Campaign:
         report.counts["rss_mb_max"] = max(self._rss_mb.values(), default=0)
         report.outcomes, report.starts = self.load.total(), self.load.starts
         report.aborted_by_code = self.load.counts.aborted_by_code
-        self._fault.verify(report)
+        report.failures += self._fault.verify()
+        report.counts |= self._fault.counts
         return report
 
     def _required_counts(self) -> Iterator[str]:

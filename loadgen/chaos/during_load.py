@@ -4,7 +4,6 @@ Only into actors: this process does not survive the loss of the Ray head or the 
 chaos` has a separate driver process for that.
 """
 
-import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -25,8 +24,14 @@ from raytx.loadgen.chaos.fault_plan import (
 )
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import FaultInjector, has_strace, ray_kill
-from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, Kill, RecoveryTimer
-from raytx.loadgen.chaos.report import ChaosView, spread
+from raytx.loadgen.chaos.recovery_times import (
+    OUTCOME_S_MAX,
+    InjectedFault,
+    Kill,
+    Load,
+    RecoveryTimer,
+)
+from raytx.loadgen.chaos.report import ChaosView, kills_by_role, spread
 from raytx.loadgen.clients.arrivals import SECONDS_MAX
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import invalid_input
@@ -65,12 +70,11 @@ class PlanText:
         return found
 
     def plan(self, actors: list[str], *, has_files: bool = True) -> Plan:
-        kinds = parse_kinds(self.faults, ON_ACTORS) or (
-            ON_ACTORS if has_files and has_strace() else ON_ACTORS - DISK_KINDS
-        )
+        named = parse_kinds(self.faults, ON_ACTORS)
         if not has_files:
-            refuse_file_faults(kinds)
-        return make_plan(self.seed, self.seconds, actors, kinds)
+            refuse_file_faults(named or ())
+        usual = ON_ACTORS if has_files and has_strace() else ON_ACTORS - DISK_KINDS
+        return make_plan(self.seed, self.seconds, actors, named or usual)
 
 
 @dataclass(slots=True)
@@ -92,69 +96,43 @@ class ChaosSummary:
 
     def render(self) -> str:
         data = self.to_json()
-        kills = ", ".join(
-            f"{role} {number}" for role, number in sorted(data["kills_by_role"].items())
-        )
         times = "  ".join(f"{name} {value}" for name, value in data["recovery_ms"].items())
-        text = f"chaos seed {data['seed']}: {data['kills']} kills ({kills})"
+        text = f"chaos seed {data['seed']}: {data['kills']} kills ({kills_by_role(self.faults)})"
         waited = f"ms from the kill of a log or shard to the first outcome: {times}"
-        return "\n".join(
-            [text, waited, *(f"[red]{escape(failure)}[/red]" for failure in self.failures)]
-        )
+        return "\n".join([text, waited, *(f"[red]{escape(one)}[/red]" for one in self.failures)])
 
 
-class InProcessLoad:
-    """The load of this process as a `Load`; its `watch` gets the outcomes."""
+class InProcessLoad(Load):
+    """The load of this process; its `watch` gets the outcomes."""
 
     def __init__(self, deployment: Deployment) -> None:
+        super().__init__()
         self._deployment = deployment
-        self._numbers = itertools.count(1)
-        self._took_ms: dict[int, float] = {}
-        self._changed = threading.Condition()
-        self._begun = self._over = False
         self._recoveries = RecoveryTimer(deployment.settings.shards, self._on_recovery)
 
     def watch(self, key: str, began_ns: int, ended_ns: int) -> None:
         """Observe an outcome; the driver's `time.perf_counter_ns` is Linux's monotonic clock."""
         self._recoveries.see(key, began_ns, ended_ns, committed=True)
-        if not self._begun:
-            with self._changed:
-                self._begun = True
-                self._changed.notify_all()
+        if not self._placing:
+            with self._changing():
+                self._placing = True
 
     def wait_begun(self) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: self._begun or self._over)
+        self._wait(lambda: self._placing, None)
 
     def end(self) -> None:
-        with self._changed:
-            self._over = True
-            self._changed.notify_all()
-
-    def watch_recovery(self, actor: str, at_ns: int) -> int:
-        kill = Kill(next(self._numbers), actor, at_ns)
-        self._recoveries.add(kill)
-        return kill.number
-
-    def took_ms(self, number: int, limit_s: float) -> float | None:
-        with self._changed:
-            self._changed.wait_for(lambda: number in self._took_ms or self._over, limit_s)
-            return self._took_ms.get(number)
+        with self._changing():
+            self._ended = True
 
     def ray_kill(self, actor: str) -> int:
         return ray_kill(self._deployment, actor)
 
-    def kill(self) -> bool:
-        """Do nothing: this process must not be killed."""
-        return False
-
-    def start(self) -> None:
-        """Do nothing: this process has not exited."""
+    def _watch(self, kill: Kill) -> None:
+        self._recoveries.add(kill)
 
     def _on_recovery(self, kill: Kill, took_ms: float) -> None:
-        with self._changed:
+        with self._changing():
             self._took_ms[kill.number] = took_ms
-            self._changed.notify_all()
 
 
 @contextmanager

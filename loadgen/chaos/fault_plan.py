@@ -67,34 +67,21 @@ OUTSIDE = frozenset({Kind.FAILOVER, Kind.ZOMBIE, Kind.PARTITION})
 # Faults that kill no process, or only as a consequence
 LEAVES_ALIVE = OUTSIDE | {Kind.STOP, Kind.SLOW_DISK, Kind.FULL_DISK, Kind.DISK_ERROR}
 
-_WEIGHT = {
-    Kind.KILL: 40,
-    Kind.RAY_KILL: 12,
-    Kind.STOP: 12,
-    Kind.NESTED: 12,
-    Kind.TOGETHER: 10,
-    Kind.STRACE: 12,
-    Kind.SLOW_DISK: 4,
-    Kind.DISK_ERROR: 4,
-    Kind.FULL_DISK: 3,
+# The frequent faults: their weight in the draw, and the approximate seconds of a step with its
+# recovery, to which the pause is added
+_FREQUENT = {
+    Kind.KILL: (40, 0.6),
+    Kind.RAY_KILL: (12, 0.6),
+    Kind.STOP: (12, 2.6),
+    Kind.NESTED: (12, 1.5),
+    Kind.TOGETHER: (10, 1.2),
+    Kind.STRACE: (12, 2.0),
+    Kind.SLOW_DISK: (4, 3.0),
+    Kind.DISK_ERROR: (4, 2.0),
+    Kind.FULL_DISK: (3, 5.0),
 }
-# Approximate duration of a step with its recovery, for planning; the pause is added
-_COST_S = {
-    Kind.KILL: 0.6,
-    Kind.RAY_KILL: 0.6,
-    Kind.STOP: 2.6,
-    Kind.NESTED: 1.5,
-    Kind.TOGETHER: 1.2,
-    Kind.STRACE: 2.0,
-    Kind.SLOW_DISK: 3.0,
-    Kind.DISK_ERROR: 2.0,
-    Kind.FULL_DISK: 5.0,
-    Kind.DRIVER: 4.0,
-    Kind.RAYLET: 12.0,
-    Kind.GCS: 12.0,
-    Kind.KEEPER: 12.0,
-    Kind.ALL: 12.0,
-}
+_COST_S = {kind: cost_s for kind, (_, cost_s) in _FREQUENT.items()}
+_COST_S |= {Kind.DRIVER: 4.0} | dict.fromkeys((*HEAD, Kind.ALL), 12.0)
 _ALL_EVERY_S = 90.0
 _HEAD_EVERY_S = 100.0
 _DRIVER_EVERY_S = 60.0
@@ -156,7 +143,7 @@ def make_plan(
     draw = random.Random(f"{seed}/nemesis")
     rare = _rare(draw, budget_s, kinds)
     left_s = budget_s - sum(_cost_s(kind) for kind in rare)
-    frequent = list(_frequent(draw, left_s, sorted(set(_WEIGHT) & set(kinds))))
+    frequent = list(_frequent(draw, left_s, sorted(set(_FREQUENT) & set(kinds))))
     order = _spread(draw, frequent, rare)
     if not order:
         raise invalid_input(f"no fault fits into {budget_s:.0f} s: allow more time")
@@ -171,7 +158,7 @@ def _rare(draw: random.Random, budget_s: float, kinds: Collection[Kind]) -> list
     if Kind.DRIVER in kinds:
         found += [Kind.DRIVER] * max(1, round(budget_s / _DRIVER_EVERY_S))
     if heads := [kind for kind in HEAD if kind in kinds]:
-        least = 1 if set(_WEIGHT) & set(kinds) else len(heads)
+        least = 1 if set(_FREQUENT) & set(kinds) else len(heads)
         found += islice(cycle(heads), max(least, round(budget_s / _HEAD_EVERY_S)))
     draw.shuffle(found)
     return found
@@ -179,7 +166,7 @@ def _rare(draw: random.Random, budget_s: float, kinds: Collection[Kind]) -> list
 
 def _frequent(draw: random.Random, left_s: float, kinds: Sequence[Kind]) -> Iterator[Kind]:
     while kinds:
-        kind = draw.choices(kinds, [_WEIGHT[kind] for kind in kinds])[0]
+        kind = draw.choices(kinds, [_FREQUENT[kind][0] for kind in kinds])[0]
         left_s -= _cost_s(kind)
         if left_s < 0:
             return

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import cached_property, partial
@@ -26,7 +26,7 @@ from raytx.loadgen.chaos.fault_plan import (
     parse_kinds,
     refuse_file_faults,
 )
-from raytx.loadgen.chaos.find_processes import send, wait_end
+from raytx.loadgen.chaos.find_processes import send
 from raytx.loadgen.chaos.inject import FaultInjector, has_strace
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.ray_cluster import (
@@ -39,7 +39,7 @@ from raytx.loadgen.chaos.ray_cluster import (
     RayNode,
 )
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, is_waited_for
-from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults
+from raytx.loadgen.chaos.report import RequiredFaults
 from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
@@ -49,7 +49,7 @@ from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.processes import ProcessId, is_alive
+from raytx.orchestrator.storage.processes import ProcessId, is_alive, wait_for_exit
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -151,15 +151,14 @@ class PlannedFaults(Fault):
             deployed.up()
             load.start()
 
-    def verify(self, report: ChaosReport) -> None:
-        report.required = self.required
+    def verify(self) -> Iterator[str]:
         if self.options.rpc_percent:
-            report.counts["calls_lost"] = sum(
+            self.counts["calls_lost"] = sum(
                 path.read_text(errors="replace").count('"event":"service_lost"')
                 for path in self.campaign.targets.place.path.glob("logs/shard-*.jsonl")
             )
-            if not report.counts["calls_lost"]:
-                report.failures.append("no lost call was noticed")
+            if not self.counts["calls_lost"]:
+                yield "no lost call was noticed"
 
     @cached_property
     def _injector(self) -> FaultInjector:
@@ -192,6 +191,7 @@ class Failovers(Fault):
     that lags loses outcomes, and the deployment must report how many.
     """
 
+    kind = Kind.FAILOVER
     # How long commits wait for a synchronous standby before the crash
     _HELD_MS = (0, 500)
     _OPERATOR_POLL_S = 0.25
@@ -245,18 +245,18 @@ class Failovers(Fault):
             }
         self._compared = settle_losses(history, decided_ms, self._failovers, place.losses())
 
-    def verify(self, report: ChaosReport) -> None:
-        report.required = RequiredFaults(others={Kind.FAILOVER: self.rounds})
+    def verify(self) -> Iterator[str]:
         for number, (lost, reported, problem) in enumerate(self._compared, 1):
             line = f"failover {number}: callers lost {lost} outcomes, {reported} reported"
             self.campaign.view.say(line)
-            report.failures += [f"failover {number}: {problem}"] if problem else []
-        report.counts["outcomes_lost"] = lost = sum(one.lost for one in self._compared)
-        report.counts["decisions_reported_lost"] = sum(one.reported for one in self._compared)
+            if problem:
+                yield f"failover {number}: {problem}"
+        self.counts["outcomes_lost"] = lost = sum(one.lost for one in self._compared)
+        self.counts["decisions_reported_lost"] = sum(one.reported for one in self._compared)
         if self.options.lag_ms and not lost:
-            report.failures.append("no outcome was lost, so the run proves nothing: raise --lag-ms")
+            yield "no outcome was lost, so the run proves nothing: raise --lag-ms"
         if not self.options.lag_ms and (lost or self.campaign.deployed.place.losses()):
-            report.failures.append("commits were lost although the standby was synchronous")
+            yield "commits were lost although the standby was synchronous"
 
     def _cancel_parked(self, deployed: CliDeployment, done: threading.Event) -> None:
         """Cancel the transactions that a failover parks: the load waits for their outcomes."""
@@ -278,6 +278,7 @@ class KilledNodes(Fault):
     again at its address with an empty disk. The GCS keeps nothing.
     """
 
+    kind = Kind.NODE
     # In the order in which they are killed
     WORKER, SUPERVISOR, HEAD = KINDS = ("worker node", "supervisor's node", "head node")
     SUPERVISORS = 2
@@ -286,7 +287,7 @@ class KilledNodes(Fault):
         return f"{self.rounds} kills among {self.options.nodes} nodes, one every {ROUND_S:.0f} s"
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
-        options, self._actors_killed = self.options, 0
+        options = self.options
         assert options.nodes is not None
         location = _temporary_location(stack.enter_context(PostgresServer()).url, stack)
         self._cluster = cluster = stack.enter_context(MachineCluster(options.nodes))
@@ -303,7 +304,7 @@ class KilledNodes(Fault):
         ip, actors = self._choose(kind)
         for process in self._cluster.nodes[ip].processes():
             campaign.measure_memory(ip, process.pid)
-        self._actors_killed += len(actors)
+        self.counts["actors_killed"] += len(actors)
         campaign.view.begin(number, f"the {kind} is killed")
         campaign.view.say(f"killing {ip}, the {kind}, with {', '.join(actors) or 'no actor'}")
         is_idle = kind != self.HEAD and not any(map(is_waited_for, actors))
@@ -325,11 +326,9 @@ class KilledNodes(Fault):
         # The load runs until the next kill is due
         time.sleep(max(campaign.began_s + number * ROUND_S - time.monotonic(), 0))
 
-    def verify(self, report: ChaosReport) -> None:
-        report.required = RequiredFaults(others={Kind.NODE: self.rounds})
-        report.counts["actors_killed"] = self._actors_killed
-        if self._actors_killed < self.rounds:
-            report.failures.append(f"the killed nodes had only {self._actors_killed} actors")
+    def verify(self) -> Iterator[str]:
+        if (killed := self.counts["actors_killed"]) < self.rounds:
+            yield f"the killed nodes had only {killed} actors"
 
     def _choose(self, kind: str) -> tuple[str, list[str]]:
         actors: dict[str, list[str]] = defaultdict(list)
@@ -375,7 +374,6 @@ class _LostNodes(Fault):
 
     _SUCCESSOR_S_MAX = 60.0
     _cluster: RayCluster
-    _counts: dict[str, int]
 
     def _deploy(self, data: Path, command: Sequence[str] = ()) -> CliDeployment:
         return CliDeployment(
@@ -402,7 +400,7 @@ class _LostNodes(Fault):
         return [actor for actor, _ in successors if is_alive(actors[actor])]
 
     def _say_counts(self) -> None:
-        counts = (f"{name.replace('_', ' ')} {number}" for name, number in self._counts.items())
+        counts = (f"{name.replace('_', ' ')} {number}" for name, number in self.counts.items())
         self.campaign.view.say(", ".join(counts))
 
 
@@ -416,6 +414,7 @@ class Zombies(_LostNodes):
     replaced.
     """
 
+    kind = Kind.ZOMBIE
     _ADDRESSES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
     # How long a zombie may send messages while its successor serves
     _ZOMBIE_MS = (500, 2_500)
@@ -425,8 +424,8 @@ class Zombies(_LostNodes):
         return f"{self.rounds} nodes lost while their actors keep running"
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        self._counts = dict.fromkeys(
-            ("zombie_shards", "zombie_stores", "zombies_left_by_themselves", "nodes_lost"), 0
+        self.counts.update(
+            zombie_shards=0, zombie_stores=0, zombies_left_by_themselves=0, nodes_lost=0
         )
         self._stopped: list[ProcessId] = []
         self._replacing: Future[RayNode] | None = None
@@ -438,7 +437,7 @@ class Zombies(_LostNodes):
         return stack.enter_context(self._deploy(data))
 
     def inject(self, number: int) -> None:
-        campaign, counts = self.campaign, self._counts
+        campaign, counts = self.campaign, self.counts
         campaign.view.begin(number, "a node is lost, and its actors keep running")
         node, actors = self._fullest(self._alive)
         at_ns = time.monotonic_ns()
@@ -461,7 +460,7 @@ class Zombies(_LostNodes):
             if _is_shard(actor) and campaign.targets.has_logged(actor, actors[actor], "superseded"):
                 counts["zombies_left_by_themselves"] += 1
         self.heal()
-        wait_end(node.raylet, self._EXIT_S_MAX)
+        wait_for_exit(node.raylet, self._EXIT_S_MAX)
         self._alive.remove(node)
         self._cluster.end(node.ip)
         counts["nodes_lost"] += 1
@@ -477,11 +476,9 @@ class Zombies(_LostNodes):
             while self._stopped:
                 send(self._stopped.pop(), signal.SIGCONT)
 
-    def verify(self, report: ChaosReport) -> None:
-        report.required = RequiredFaults(others={Kind.ZOMBIE: self.rounds})
-        report.counts |= self._counts
-        if (zombies := self._counts["zombie_shards"]) < self.rounds:
-            report.failures.append(f"only {zombies} shards kept running while a successor served")
+    def verify(self) -> Iterator[str]:
+        if (zombies := self.counts["zombie_shards"]) < self.rounds:
+            yield f"only {zombies} shards kept running while a successor served"
 
 
 class Partitions(_LostNodes):
@@ -493,6 +490,7 @@ class Partitions(_LostNodes):
     flow again, and the old shards compete with their successors.
     """
 
+    kind = Kind.PARTITION
     _HOLD_MS = (300, 1_500)
     # How long a node that Ray has given up may take to exit once it is reachable
     _EXIT_S_MAX = 10.0
@@ -503,7 +501,7 @@ class Partitions(_LostNodes):
         return f"{self.rounds} partitions: {', '.join(Drop)}, short and long"
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        self._counts = dict.fromkeys(("cuts", "nodes_given_up", "zombie_shards"), 0)
+        self.counts.update(cuts=0, nodes_given_up=0, zombie_shards=0)
         name = f"rtx{os.getpid() % 10_000}"
         self._network = stack.enter_context(Network(name, 1 + len(self._OTHERS)))
         self._cluster = stack.enter_context(RayCluster())
@@ -520,17 +518,17 @@ class Partitions(_LostNodes):
         at_ns = time.monotonic_ns()
         faults = [InjectedFault(number, Kind.PARTITION, actor, at_ns) for actor in shards]
         self.campaign.record(*faults)
-        self._counts["cuts"] += 1
+        self.counts["cuts"] += 1
         if is_long:
-            self._counts["zombie_shards"] += len(self._await_successors(shards))
+            self.counts["zombie_shards"] += len(self._await_successors(shards))
         time.sleep(self.draw.randint(*self._HOLD_MS) / 1_000)
         self.heal()
         for fault in faults:
             # The recovery time counts from here, because the shard was unreachable until now
             fault.at_ns = time.monotonic_ns()
         self.campaign.await_recoveries(faults)
-        if is_long and wait_end(node.raylet, self._EXIT_S_MAX):
-            self._counts["nodes_given_up"] += 1
+        if is_long and wait_for_exit(node.raylet, self._EXIT_S_MAX):
+            self.counts["nodes_given_up"] += 1
             self._cluster.end(node.ip)
             self._start(indexes[node.ip])
         self._say_counts()
@@ -539,11 +537,9 @@ class Partitions(_LostNodes):
         for index in self._OTHERS:
             self._network.restore(index)
 
-    def verify(self, report: ChaosReport) -> None:
-        report.required = RequiredFaults(others={Kind.PARTITION: self.rounds})
-        report.counts |= self._counts
-        if not self._counts["zombie_shards"] and self.rounds > 1:
-            report.failures.append("no partitioned shard kept running while a successor served")
+    def verify(self) -> Iterator[str]:
+        if not self.counts["zombie_shards"] and self.rounds > 1:
+            yield "no partitioned shard kept running while a successor served"
 
     def _start(self, index: int) -> None:
         resource = STORE if index == self._HEAD else SHARD

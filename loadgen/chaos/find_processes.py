@@ -20,7 +20,7 @@ from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive, wait_for_end
+from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive
 
 POLL_S = 0.005
 _LOG_FILE = re.compile(r"(.+)-(\d+)\.jsonl")
@@ -113,25 +113,11 @@ def require_unused(data: Path, user: str) -> None:
 
 def send(process: ProcessId, number: signal.Signals) -> bool:
     """Send a signal to exactly that process; return whether it was alive."""
-    if not is_alive(process):
-        return False
-    try:
-        psutil.Process(process.pid).send_signal(number)
-    except psutil.NoSuchProcess:
-        return False
-    return True
-
-
-def wait_end(process: ProcessId, limit_s: float) -> bool:
-    """Wait for a process to exit; return whether it did."""
-    try:
-        pidfd = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return not is_alive(process) or bool(wait_for_end([pidfd], limit_s))
-    finally:
-        os.close(pidfd)
+    with suppress(ProcessLookupError):
+        if is_alive(process):
+            os.kill(process.pid, number)
+            return True
+    return False
 
 
 def _has_open(pid: int, path: Path) -> bool:

@@ -14,12 +14,12 @@ from pathlib import Path
 import ray
 
 from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, Kind, Step
-from raytx.loadgen.chaos.find_processes import Targets, send, wait_end
+from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.transport import service_actor
-from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.storage.processes import ProcessId, wait_for_exit
 
 SUCCESSOR_S_MAX = 20.0
 STRACE_S_MAX = 6.0
@@ -92,7 +92,7 @@ class FaultInjector:
             case _:
                 fault = "signal=SIGKILL" if step.kind is Kind.STRACE else "error=EIO"
                 with injected(process, step.calls, f"{fault}:when={step.at}"):
-                    self._record(step, actor, missed=not wait_end(process, STRACE_S_MAX))
+                    self._record(step, actor, missed=not wait_for_exit(process, STRACE_S_MAX))
 
     def _lose_driver(self, step: Step) -> None:
         at_ns, targets = time.monotonic_ns(), self._targets

@@ -5,7 +5,6 @@ child's stdin, and messages JSON lines on its stdout. The child exits with its p
 it when the head is lost. After a restart it retries its last keys.
 """
 
-import itertools
 import json
 import os
 import random
@@ -14,7 +13,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -30,7 +29,7 @@ from raytx.loadgen.chaos.chaos_workload import (
     Probes,
 )
 from raytx.loadgen.chaos.inject import ray_kill
-from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
+from raytx.loadgen.chaos.recovery_times import Kill, Load, RecoveryTimer
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.history import HistoryWriter
 from raytx.loadgen.clients.measurements import Tally
@@ -75,19 +74,17 @@ class OutcomeCounts:
             self.aborted_by_code[code] += 1
 
 
-class LoadProcess:
-    """A `Load` that starts, kills and restarts the driver under the prefix `command`."""
+class LoadProcess(Load):
+    """Starts, kills and restarts the driver under the prefix `command`."""
 
     def __init__(
         self, options: LoadOptions, environment: Mapping[str, str], command: Sequence[str]
     ) -> None:
+        super().__init__()
         self._options, self.environment, self._command = options, environment, command
         self._process: subprocess.Popen[bytes] | None = None
-        self._changed = threading.Condition()
-        self._numbers = itertools.count(1)
-        self._took_ms: dict[int, float] = {}
         self._ray_killed_ns: int | None = None
-        self._placing = self._ended = self.drained = False
+        self.drained = False
         self._past: Counter[str] = Counter()
         self.starts = 0
         self.progress = Progress()
@@ -143,15 +140,6 @@ class LoadProcess:
     def ended(self) -> bool:
         return self._ended or self._process is None or self._process.poll() is not None
 
-    def watch_recovery(self, actor: str, at_ns: int) -> int:
-        number = next(self._numbers)
-        self._send(watch_recovery=[number, actor, at_ns])
-        return number
-
-    def took_ms(self, number: int, limit_s: float) -> float | None:
-        self._wait(lambda: number in self._took_ms, limit_s)
-        return self._took_ms.get(number)
-
     def ray_kill(self, actor: str) -> int:
         self._ray_killed_ns = None
         self._send(ray_kill=actor)
@@ -164,15 +152,13 @@ class LoadProcess:
     def _listen(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
-            with self._changed:
+            with self._changing():
                 # A line is incomplete if the driver was killed while it wrote
                 if process is self._process and line.endswith(b"\n"):
                     self._take(json.loads(line))
-                self._changed.notify_all()
         process.wait()
-        with self._changed:
+        with self._changing():
             self._ended |= process is self._process
-            self._changed.notify_all()
 
     def _take(self, message: dict[str, Any]) -> None:
         if "recovered" in message:
@@ -194,9 +180,8 @@ class LoadProcess:
             self._process.stdin.write(json.dumps(command).encode() + b"\n")
             self._process.stdin.flush()
 
-    def _wait(self, condition: Callable[[], bool], limit_s: float) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: condition() or self._ended, limit_s)
+    def _watch(self, kill: Kill) -> None:
+        self._send(watch_recovery=kill)
 
 
 class LoadWorker:

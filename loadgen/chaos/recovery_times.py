@@ -1,9 +1,12 @@
 """Injected faults, and how long callers wait after one: until an outcome needs the successor."""
 
+import itertools
 import threading
-from collections.abc import Callable, Container, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, Kind
 from raytx.orchestrator.checkers.list_append import SIDES
@@ -46,22 +49,54 @@ class InjectedFault:
         return "shard" if self.actor.startswith("shard-") else self.actor
 
 
-class Load(Protocol):
+class Kill(NamedTuple):
+    number: int
+    actor: str
+    at_ns: int
+
+
+class Load(ABC):
     """The part of a load that faults need. Times are by the machine's monotonic clock."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._numbers = itertools.count(1)
+        self._took_ms: dict[int, float] = {}
+        self._placing = self._ended = False
 
     def watch_recovery(self, actor: str, at_ns: int) -> int:
         """Watch for the first outcome after a kill; return a number for `took_ms`."""
+        self._watch(kill := Kill(next(self._numbers), actor, at_ns))
+        return kill.number
 
     def took_ms(self, number: int, limit_s: float) -> float | None:
         """Wait for that outcome; return None if the time is up or the load has ended."""
+        self._wait(lambda: number in self._took_ms, limit_s)
+        return self._took_ms.get(number)
 
+    @abstractmethod
     def ray_kill(self, actor: str) -> int:
         """Kill an actor with `ray.kill`; return the time in ns, or 0 if that failed."""
 
     def kill(self) -> bool:
-        """Send SIGKILL to the driver; return whether it was running."""
+        """Send SIGKILL to the driver, if it has a process of its own; return whether it ran."""
+        return False
 
-    def start(self) -> None: ...
+    def start(self) -> None:  # noqa: B027 - optional
+        """Start the driver again after a kill."""
+
+    @abstractmethod
+    def _watch(self, kill: Kill) -> None: ...
+
+    def _wait(self, condition: Callable[[], bool], limit_s: float | None) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: condition() or self._ended, limit_s)
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        with self._changed:
+            yield
+            self._changed.notify_all()
 
 
 def await_recoveries(
@@ -79,12 +114,6 @@ def await_recoveries(
 
 def is_waited_for(actor: str) -> bool:
     return actor == "log" or actor.startswith("shard-") or actor in NEEDED_TO_COMMIT
-
-
-class Kill(NamedTuple):
-    number: int
-    actor: str
-    at_ns: int
 
 
 class RecoveryTimer:

@@ -14,6 +14,7 @@ from rich.table import Table
 from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, Kind
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.recovery_times import InjectedFault
+from raytx.loadgen.checker.report import verdict
 
 TERMINAL_S_MAX = 10.0
 
@@ -89,18 +90,16 @@ class ChaosReport:
 
     def _missing_faults(self) -> list[str]:
         kinds = Counter(fault.kind for fault in self.faults if not fault.missed)
-        had = {
-            "kills": (sum(fault.killed for fault in self.faults), self.required.kills),
-            "kills of the whole deployment": (kinds[Kind.ALL], self.required.deployments),
-            **{
-                f"faults {kind}": (kinds[kind], number)
-                for kind, number in self.required.others.items()
-            },
-        }
+        required = self.required
+        had = [
+            ("kills", sum(fault.killed for fault in self.faults), required.kills),
+            ("kills of the whole deployment", kinds[Kind.ALL], required.deployments),
+            *((f"faults {kind}", kinds[kind], least) for kind, least in required.others.items()),
+        ]
         return [
-            f"it contained {found} {name}; {required} are required"
-            for name, (found, required) in had.items()
-            if found < required
+            f"it contained {found} {name}; {least} are required"
+            for name, found, least in had
+            if found < least
         ]
 
     def to_json(self) -> dict[str, Any]:
@@ -155,11 +154,11 @@ class ChaosReport:
         data = self.to_json()
         parts: list[RenderableType] = [_kills(data), _times(data), _totals(data)]
         for name, check in self.checks.items():
-            parts.append(f"{name} {'[green]ok[/green]' if check.ok else '[red]FAILED[/red]'}")
+            parts.append(verdict(name, ok=check.ok))
             parts += [f"  {escape(line)}" for line in _worst(check)]
         parts += [f"[red]{escape(failure)}[/red]" for failure in data["failures"]]
-        verdict = "[bold green]held[/bold green]" if self.ok else "[bold red]FAILED[/bold red]"
-        return Group(*parts, f"{verdict}: seed {self.seed}; repeat with: {self.replay}")
+        result = "[bold green]held[/bold green]" if self.ok else "[bold red]FAILED[/bold red]"
+        return Group(*parts, f"{result}: seed {self.seed}; repeat with: {self.replay}")
 
 
 def spread(values: Iterable[float]) -> dict[str, float]:
@@ -167,15 +166,14 @@ def spread(values: Iterable[float]) -> dict[str, float]:
     order = sorted(values)
     if not order:
         return {"n": 0}
-    at = {
-        name: order[min(int(share * len(order)), len(order) - 1)]
-        for name, share in (("median", 0.5), ("p99", 0.99))
-    }
-    return {
-        "n": len(order),
-        **{name: round(value, 1) for name, value in at.items()},
-        "max": round(order[-1], 1),
-    }
+    count = len(order)
+    at = {"median": order[count // 2], "p99": order[int(0.99 * count)], "max": order[-1]}
+    return {"n": count} | {name: round(value, 1) for name, value in at.items()}
+
+
+def kills_by_role(faults: Iterable[InjectedFault]) -> str:
+    kills = Counter(fault.role for fault in faults if fault.killed)
+    return ", ".join(f"{role} {number}" for role, number in sorted(kills.items()))
 
 
 def _worst(check: Checked) -> list[str]:
@@ -285,15 +283,9 @@ class ChaosView:
             )
         elapsed_s = time.monotonic() - self._began_s
         step = f"{elapsed_s:.0f} s  step {self._number} of {self._steps}: {self._doing}"
-        kills = Counter(fault.role for fault in faults if fault.killed)
-        counts = ", ".join(f"{role} {number}" for role, number in sorted(kills.items()))
-        return Group(table, step, f"killed: {counts}", self._orders())
-
-    def _orders(self) -> str:
-        if self._load is None:
-            return ""
-        outcomes = self._load.total()
-        return (
-            f"orders: {outcomes['COMMITTED']:,} committed, {outcomes['ABORTED']:,} aborted, "
-            f"{self._load.progress.in_flight:,} in flight"
-        )
+        lines = [step, f"killed: {kills_by_role(faults)}"]
+        if self._load is not None:
+            outcomes, in_flight = self._load.total(), self._load.progress.in_flight
+            ended = f"{outcomes['COMMITTED']:,} committed, {outcomes['ABORTED']:,} aborted"
+            lines.append(f"orders: {ended}, {in_flight:,} in flight")
+        return Group(table, *lines)

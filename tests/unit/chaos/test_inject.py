@@ -14,12 +14,12 @@ from contextlib import contextmanager
 import pytest
 
 from raytx.loadgen.chaos.fault_plan import Kind, Step
-from raytx.loadgen.chaos.find_processes import Targets, send, wait_end
+from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
 from raytx.loadgen.chaos.ray_cluster import Drop, Network
 from raytx.loadgen.chaos.recovery_times import await_recoveries
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.processes import identify, is_alive
+from raytx.orchestrator.storage.processes import identify, is_alive, wait_for_exit
 
 HOLD = "import sys, time; f = open(sys.argv[1], 'a'); print('up', flush=True); time.sleep(60)"
 SYNC = (
@@ -115,8 +115,8 @@ def test_kill_stop_and_wake_exactly_that_process(tmp_path):
         faults = injector.inject(Step(2, Kind.TOGETHER, 0, ("log", "payment")))
         assert [one.killed for one in faults] == [True, True]
         assert [one.took_ms for one in faults] == [1.0, None]
-        assert wait_end(log, 5)
-        assert wait_end(payment, 5)
+        assert wait_for_exit(log, 5)
+        assert wait_for_exit(payment, 5)
     [fault] = injector.inject(Step(3, Kind.KILL, 0, ("log",)))
     assert fault.missed
     assert not fault.killed
@@ -128,8 +128,8 @@ def test_an_actor_with_two_processes_loses_both(tmp_path):
     with actor(tmp_path, "log") as first, actor(tmp_path, "log") as second:
         [fault] = injector.inject(Step(1, Kind.KILL, 0, ("log",)))
         assert fault.killed
-        assert wait_end(first, 5)
-        assert wait_end(second, 5)
+        assert wait_for_exit(first, 5)
+        assert wait_for_exit(second, 5)
 
 
 def test_a_nested_kill_waits_for_the_successor(tmp_path):
@@ -141,9 +141,9 @@ def test_a_nested_kill_waits_for_the_successor(tmp_path):
             )
         )
         striking.start()
-        assert wait_end(first, 5)
+        assert wait_for_exit(first, 5)
         with actor(tmp_path, "log") as second:
-            assert wait_end(second, 5)
+            assert wait_for_exit(second, 5)
             striking.join(5)
     assert [(one.killed, one.waited, one.took_ms) for one in faults] == [
         (True, False, None),
@@ -165,7 +165,7 @@ def test_what_is_stopped_is_woken_up_when_it_is_healed(tmp_path):
         injector.inject(Step(1, Kind.STOP, 60_000, ("log",), hold_ms=60_000))
         assert time.monotonic() - began_s < 5
         assert send(log, signal.SIGKILL)
-        assert wait_end(log, 5)
+        assert wait_for_exit(log, 5)
         assert not send(log, signal.SIGKILL)
 
 
@@ -186,7 +186,7 @@ def test_a_process_dies_at_the_sync_that_was_named(tmp_path):
             time.sleep(0.5)
             process.stdin.write("\n")
             process.stdin.flush()
-            assert wait_end(victim, 10)
+            assert wait_for_exit(victim, 10)
         assert process.stdout.read().split() == ["1", "2", "3", "4"]
 
 
