@@ -149,8 +149,7 @@ class LoadSession:
         plan, history = self._prepared.plan, self._client.history
         began_ms = time.time_ns() // 1_000_000
         meter = Meter(lambda: [*self.deployment.statuses(STATUS_TIMEOUT_S), *drivers])
-        timed = plan.duration_s is not None or plan.arrivals is not None
-        total = None if timed else self._prepared.workload.orders
+        total = None if plan.is_timed else self._prepared.workload.orders
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
             self._placed = place_all(progress=show)

@@ -43,6 +43,11 @@ BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 TABLES = "Format of --trace and --arrivals, where it cannot be detected"
+# The options that `LoadPlan` takes as they are
+_UNPARSED = (
+    *("data", "workload", "serializable", "flow", "orders", "concurrency", "processes", "shards"),
+    *("transport", "seed", "trace", "returns", "skip_bad", "history", "watch", "chaos"),
+)
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 
 
@@ -188,17 +193,23 @@ class LoadCommand:
     def __post_init__(self) -> None:
         if self.context.invoked_subcommand is not None:
             return
+        # Ray takes a second to import: only where it is needed, so that --help stays fast
+        from raytx.loadgen.load import run_load  # noqa: PLC0415
+        from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
+
         with report_errors(as_json=self.as_json), quiet_stdout():
             self._check_outputs()
-            plan = self._plan()
-        if self.dry_run:
-            _show_dry_run(plan, as_json=self.as_json)
-        else:
-            self._run(plan)
+            plan, console = self._plan(), Console(emoji=False, stderr=True)
+            result = DryRun(prepare(plan)) if self.dry_run else run_load(plan, console)
+        try:
+            show(result, as_json=self.as_json)
+        finally:
+            written = isinstance(result, DryRun) or self._write(result)
+        if not isinstance(result, DryRun):
+            raise typer.Exit(EXIT_BAD if not result.ok else 0 if written else EXIT_WRONG_USE)
 
     def _check_outputs(self) -> None:
-        # Ray takes a second to import: only where it is needed, so that --help stays fast.
-        from raytx.loadgen.results.html_report import check_library  # noqa: PLC0415
+        from raytx.loadgen.results.html_report import check_library  # noqa: PLC0415 - as above
 
         if self.report is not None:
             check_library()
@@ -219,35 +230,19 @@ class LoadCommand:
             trace=self.arrivals,
             table=table,
         )
+        variant = {"serializable": self.serializable, "flow": self.flow}
         return LoadPlan(
-            data=self.data,
-            app=app_for(
-                self.workload, self.data, self.app, serializable=self.serializable, flow=self.flow
-            ),
-            serializable=self.serializable,
-            flow=self.flow,
-            workload=self.workload,
-            orders=self.orders,
-            concurrency=self.concurrency,
+            **{name: getattr(self, name) for name in _UNPARSED},
+            app=app_for(self.workload, self.data, self.app, **variant),
             arrivals=schedule,
             warm_up_s=warm_up_s,
             duration_s=None if schedule else self.duration,
-            processes=self.processes,
             capacity_p99_ms=bound_ms,
-            shards=self.shards,
-            transport=self.transport,
-            seed=self.seed,
-            trace=self.trace,
             lines=parse_lines(self.lines),
             stock_share=parse_share(self.stock_share),
-            returns=self.returns,
-            skip_bad=self.skip_bad,
             table=table,
             faults=parse_faults(self.fault or []),
             patience_s=self.patience,
-            history=self.history,
-            watch=self.watch,
-            chaos=self.chaos,
         )
 
     def _table_format(self) -> TableFormat:
@@ -264,17 +259,6 @@ class LoadCommand:
             raise invalid_input(f"{options} describe a table: give --trace or --arrivals, too")
         return table
 
-    def _run(self, plan: LoadPlan) -> None:
-        with report_errors(as_json=self.as_json), quiet_stdout():
-            from raytx.loadgen.load import run_load  # noqa: PLC0415 - as above
-
-            summary = run_load(plan, Console(emoji=False, stderr=True))
-        try:
-            show(summary, as_json=self.as_json)
-        finally:
-            written = self._write(summary)
-        raise typer.Exit(EXIT_BAD if not summary.ok else 0 if written else EXIT_WRONG_USE)
-
     def _write(self, summary: Summary) -> bool:
         """Write each requested file even if another one fails; return whether all were written."""
         written = True
@@ -286,13 +270,6 @@ class LoadCommand:
             except typer.Exit:
                 written = False
         return written
-
-
-def _show_dry_run(plan: LoadPlan, *, as_json: bool) -> None:
-    from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
-
-    with report_errors(as_json=as_json):
-        show(DryRun(prepare(plan)), as_json=as_json)
 
 
 @load_cli.command("compare")

@@ -35,6 +35,8 @@ from raytx.orchestrator.testing.run_all import Plan, find_sagas
 ORDERS_DEFAULT: Final = 10_000
 # Above any deployment's throughput: sizes the seed data of a closed loop with a duration
 ORDERS_PER_S_MAX: Final = 60_000
+# A capacity search prepares the same orders a dozen times
+_cached_baskets = lru_cache(maxsize=2)(make_baskets)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,18 +171,13 @@ class LoadPlan:
 
         With `stock_share` exactly those that arrive, since their demand determines the stock.
         """
+        if self.arrivals is not None and self.stock_share is not None:
+            return max(1, sum(1 for _ in self.arrivals.offsets()))
         if self.arrivals is not None:
-            counted = self.stock_share is not None
-            return (
-                max(1, sum(1 for _ in self.arrivals.offsets()))
-                if counted
-                else self.arrivals.expected
-            )
+            return self.arrivals.expected
         if self.orders is None and self.duration_s is not None:
-            return (
-                int(ORDERS_PER_S_MAX / self.of * (self.warm_up_s + self.duration_s))
-                + self.concurrency
-            )
+            seconds = self.warm_up_s + self.duration_s
+            return int(ORDERS_PER_S_MAX / self.of * seconds) + self.concurrency
         return ORDERS_DEFAULT if self.orders is None else self.orders
 
     @property
@@ -190,8 +187,12 @@ class LoadPlan:
     @property
     def trace_orders(self) -> int | None:
         """Return how many orders of the trace all processes together may place; None: all."""
-        whole = self.orders is None and self.arrivals is None and self.duration_s is None
+        whole = self.orders is None and not self.is_timed
         return None if whole else self.of * self.samples_max
+
+    @property
+    def is_timed(self) -> bool:
+        return self.arrivals is not None or self.duration_s is not None
 
     def share(self, index: int) -> Self:
         """Return the part of the plan for one of its processes, counted from 0."""
@@ -209,9 +210,7 @@ class LoadPlan:
     @property
     def _orders_asked(self) -> int | None:
         """Return the number of orders; None where a duration or the trace determines it."""
-        open_end = (
-            self.arrivals is not None or self.duration_s is not None or self.trace is not None
-        )
+        open_end = self.is_timed or self.trace is not None
         return ORDERS_DEFAULT if self.orders is None and not open_end else self.orders
 
     def settings(self) -> Settings:
@@ -236,7 +235,7 @@ class LoadPlan:
             "processes": self.processes,
             "capacity_p99_ms": self.capacity_p99_ms,
             "trace": None if self.trace is None else str(self.trace),
-            "lines": None if self.lines is None else [self.lines.least, self.lines.most],
+            "lines": None if self.lines is None else list(self.lines),
             "stock_share": None if self.stock_share is None else float(self.stock_share),
             "returns": self.returns,
             "skip_bad": self.skip_bad,
@@ -282,25 +281,22 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
             plan.trace, skip_bad=plan.skip_bad, orders_max=plan.trace_orders, form=plan.table
         )
         return _from_trace(plan, trace, run)
-    orders = plan.orders_made
+    return Prepared(plan, _generated(plan, run), None, None)
+
+
+def _generated(plan: LoadPlan, run: str) -> Source:
+    orders, seed = plan.orders_made, plan.seed + plan.index
     if plan.workload == BANK:
-        source: Source = Transfers(
-            orders=orders, run=run, seed=plan.seed + plan.index, share=plan.stock_share
-        )
-    elif plan.workload == APPEND:
-        source = Appends(orders=orders, run=run, seed=plan.seed + plan.index, flow=plan.flow)
-    elif ":" in plan.workload:
-        source = _own_saga(plan, orders, run)
-    else:
-        baskets = _generate(
-            min(orders, DISTINCT_MAX),
-            plan.seed,
-            plan.lines,
-            OrderProfile(plan.workload),
-            plan.index,
-        )
-        source = Workload(baskets, orders=orders, run=run, stock_share=plan.stock_share)
-    return Prepared(plan, source, None, None)
+        return Transfers(orders=orders, run=run, seed=seed, share=plan.stock_share)
+    if plan.workload == APPEND:
+        return Appends(orders=orders, run=run, seed=seed, flow=plan.flow)
+    if ":" in plan.workload:
+        app, _, name = _saga_of(plan.workload, plan.app)
+        first = plan.first_sample + plan.index
+        return Samples(app, app.saga(name), orders=orders, run=run, first=first, step=plan.of)
+    distinct, profile = min(orders, DISTINCT_MAX), OrderProfile(plan.workload)
+    baskets = _cached_baskets(distinct, plan.seed, plan.lines, profile, part=plan.index)
+    return Workload(baskets, orders=orders, run=run, stock_share=plan.stock_share)
 
 
 def app_for(
@@ -324,7 +320,7 @@ def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
             f"--processes: {plan.processes} cannot share the {len(trace.baskets)} orders "
             "of the trace: lower it"
         )
-    baskets = trace.baskets if plan.of == 1 else trace.baskets.part(plan.index, plan.of)
+    baskets = trace.baskets[plan.index :: plan.of]
     matched: Sequence[Return] = ()
     unmatched = None
     if plan.returns:
@@ -338,12 +334,6 @@ def _replay(plan: LoadPlan, baskets: Baskets, run: str, returns: Sequence[Return
     return Workload(baskets, orders=orders, run=run, returns=returns, stock_share=plan.stock_share)
 
 
-def _own_saga(plan: LoadPlan, orders: int, run: str) -> Samples:
-    app, _, name = _saga_of(plan.workload, plan.app)
-    first = plan.first_sample + plan.index
-    return Samples(app, app.saga(name), orders=orders, run=run, first=first, step=plan.of)
-
-
 def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
     app, path, names = find_sagas(Plan(workload, chosen))
     if len(names) != 1:
@@ -355,79 +345,42 @@ def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
     return app, path, names[0]
 
 
-@lru_cache(maxsize=2)
-def _generate(
-    orders: int, seed: int, lines: LineRange | None, profile: OrderProfile, part: int
-) -> Baskets:
-    """Generate orders; cached, since a capacity search prepares the same ones a dozen times."""
-    return make_baskets(orders, seed, lines, profile, part=part)
-
-
 class DryRun:
+    """The orders, returns and arrivals that a load would place."""
+
     def __init__(self, prepared: Prepared) -> None:
-        self._prepared = prepared
-        plan, workload = prepared.plan, prepared.workload
-        arrivals = plan.arrivals
-        self.arrivals = None if arrivals is None else sum(1 for _ in arrivals.offsets())
+        plan, workload, arrivals = prepared.plan, prepared.workload, prepared.plan.arrivals
+        count = workload.orders if arrivals is None else sum(1 for _ in arrivals.offsets())
         # With a duration or a capacity search, the number of orders is not known in advance
         open_end = plan.duration_s is not None or plan.capacity_p99_ms is not None
-        self.orders = (
-            plan.orders if open_end else workload.orders if arrivals is None else self.arrivals
-        )
+        orders = plan.orders if open_end else count
+        contents = {} if orders is None else workload.contents(orders)
+        self._plain: dict[str, Any] = {"orders": orders, **contents}
+        shown = "as many as have an outcome in time" if orders is None else f"{orders:,}"
+        self._rows = [("orders", shown), *((name, f"{n:,}") for name, n in contents.items())]
+        unmatched = prepared.unmatched_return_lines
+        if unmatched is not None and isinstance(workload, Workload):
+            self._plain["returns"] = {"placed": workload.returns, "unmatched_lines": unmatched}
+            self._rows += [("returns", f"{workload.returns:,}; {unmatched:,} lines match no order")]
+        if prepared.trace is not None:
+            self._plain["rows"] = rows = prepared.trace.account()
+            skipped = [
+                f"{n:,} left out: {why.replace('_', ' ')}" for why, n in rows["skipped"].items()
+            ]
+            self._rows += [("rows", "\n".join([f"{rows['read']:,} read", *skipped, *rows["bad"]]))]
+        if arrivals is not None:
+            took_s, rate = arrivals.duration_s, round(arrivals.rate_per_s, 6)
+            self._plain["arrivals"] = {"count": count, "duration_s": took_s, "rate_per_s": rate}
+            self._plain["notes"] = list(arrivals.notes)
+            shown = f"{count:,} in {plain_number(took_s, 6)} s, {plain_number(rate, 6)} a second"
+            self._rows += [("arrivals", shown), *(("note", note) for note in arrivals.notes)]
 
     def to_json(self) -> dict[str, Any]:
-        prepared, arrivals = self._prepared, self._prepared.plan.arrivals
-        workload = prepared.workload
-        plain: dict[str, Any] = {"orders": self.orders}
-        if self.orders is not None:
-            plain |= workload.contents(self.orders)
-        if prepared.unmatched_return_lines is not None and isinstance(workload, Workload):
-            plain["returns"] = {
-                "placed": workload.returns,
-                "unmatched_lines": prepared.unmatched_return_lines,
-            }
-        if prepared.trace is not None:
-            plain["rows"] = prepared.trace.account()
-        if arrivals is not None:
-            plain["arrivals"] = {
-                "count": self.arrivals,
-                "duration_s": arrivals.duration_s,
-                "rate_per_s": round(arrivals.rate_per_s, 6),
-            }
-            plain["notes"] = list(arrivals.notes)
-        return plain
+        return self._plain
 
     def render(self) -> RenderableType:
-        plain = self.to_json()
-        table = Table(
-            "what", "value", title="nothing was placed: this load would place", title_justify="left"
-        )
-        table.add_row(
-            "orders",
-            "as many as have an outcome in time" if self.orders is None else f"{self.orders:,}",
-        )
-        for name in ("lines", "units", "amount_minor"):
-            if name in plain:
-                table.add_row(name, f"{plain[name]:,}")
-        if "returns" in plain:
-            values = plain["returns"]
-            table.add_row(
-                "returns",
-                f"{values['placed']:,}; {values['unmatched_lines']:,} lines match no order",
-            )
-        if "arrivals" in plain:
-            values = plain["arrivals"]
-            table.add_row(
-                "arrivals",
-                f"{values['count']:,} in {plain_number(values['duration_s'], 6)} s, "
-                f"{plain_number(values['rate_per_s'], 6)} a second",
-            )
-        if "rows" in plain:
-            table.add_row("rows", f"{plain['rows']['read']:,} read")
-            for reason, rows in plain["rows"]["skipped"].items():
-                table.add_row("", f"{rows:,} left out: {reason.replace('_', ' ')}")
-            for bad in plain["rows"]["bad"]:
-                table.add_row("", escape(bad))
-        for note in plain.get("notes", ()):
-            table.add_row("note", escape(note))
+        title = "nothing was placed: this load would place"
+        table = Table("what", "value", title=title, title_justify="left")
+        for name, text in self._rows:
+            table.add_row(name, escape(text))
         return table

@@ -149,7 +149,7 @@ def driver_processes(
         for index, child in enumerate(children):
             # If the process has died, `_receive` below reports why
             with suppress(ConnectionError):
-                child.pipe.send(None if baskets is None else baskets.part(index, plan.processes))
+                child.pipe.send(None if baskets is None else baskets[index :: plan.processes])
         for child in children:
             if not child.pipe.poll(READY_S_MAX):
                 raise unreachable_error(f"{child.name} was not ready within {READY_S_MAX:.0f} s")

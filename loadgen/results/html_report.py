@@ -9,13 +9,15 @@ import io
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
+from functools import partial
 from html import escape
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from hdrh.histogram import HdrHistogram
 
-from raytx.loadgen.results.schema import LoadResult
+from raytx.loadgen.results.schema import LoadResult, SecondResult
 from raytx.orchestrator.admin.number_text import plain_number
 from raytx.orchestrator.errors import config_error, invalid_input
 
@@ -163,22 +165,18 @@ def _table(rows: Sequence[tuple[str, Any]]) -> str:
 
 
 def _plots(result: LoadResult) -> list[tuple[str, Plot]]:
-    found: list[tuple[str, Plot]] = []
-    if result.seconds:
-        found += [
-            ("Outcomes by second", _throughput),
-            ("Latency by second", _latency),
-            ("Orders in flight", _in_flight),
-        ]
-    found.append(("Latency distribution", _distribution))
-    if result.aborted_by_code or result.rejected_by_code:
-        found.append(("Aborted and refused orders by reason", _reasons))
-    found.append(("CPU per order by role", _cpu))
-    if any(second.cpu_share for second in result.seconds):
-        found.append(("Processors used", _utilisation))
-    if result.capacity is not None:
-        found.append(("Capacity search", _capacity))
-    return found
+    seconds = result.seconds
+    plots: list[tuple[str, Plot, object]] = [
+        ("Outcomes by second", _throughput, seconds),
+        ("Latency by second", _latency, seconds),
+        ("Orders in flight", _in_flight, seconds),
+        ("Latency distribution", _distribution, True),
+        ("Aborted and refused orders by reason", _reasons, result.aborted or result.rejected),
+        ("CPU per order by role", _cpu, True),
+        ("Processors used", _utilisation, any(second.cpu_share for second in seconds)),
+        ("Capacity search", _capacity, result.capacity),
+    ]
+    return [(title, plot) for title, plot, has_data in plots if has_data]
 
 
 def _svg(plot: Plot, result: LoadResult) -> str:
@@ -232,10 +230,10 @@ def _legend(axes: Axes) -> None:
     )
 
 
-def _steps(values: Sequence[float | None]) -> list[float]:
+def _steps(result: LoadResult, value: Callable[[SecondResult], float | None]) -> list[float]:
     """Return one value per second, each until the next one; a missing value leaves a gap."""
-    whole = [float("nan") if value is None else value for value in values]
-    return [*whole, whole[-1]]
+    found = map(value, [*result.seconds, result.seconds[-1]])
+    return [float("nan") if one is None else one for one in found]
 
 
 def _log_scale(axes: Axes, values: Sequence[float]) -> None:
@@ -258,20 +256,11 @@ def _ticks(digits: Iterable[int]) -> list[float]:
 
 def _throughput(axes: Axes, result: LoadResult) -> None:
     times = _times(axes, result, "orders/s")
-    outcomes = {
-        kind: _steps([getattr(second, kind) for second in result.seconds]) for kind in COLOURS
-    }
-    shown = {kind: values for kind, values in outcomes.items() if any(values)}
-    if shown:
-        axes.stackplot(
-            times,
-            *shown.values(),
-            labels=list(shown),
-            colors=[COLOURS[kind] for kind in shown],
-            step="post",
-        )
-    if any(second.offered for second in result.seconds):
-        offered = _steps([second.offered for second in result.seconds])
+    outcomes = {kind: _steps(result, attrgetter(kind)) for kind in COLOURS}
+    if shown := {kind: values for kind, values in outcomes.items() if any(values)}:
+        colours = [COLOURS[kind] for kind in shown]
+        axes.stackplot(times, *shown.values(), labels=list(shown), colors=colours, step="post")
+    if any(offered := _steps(result, attrgetter("offered"))):
         axes.step(times, offered, where="post", color="black", linewidth=0.9, label="offered")
     axes.set_ylim(bottom=0)
     _legend(axes)
@@ -281,17 +270,10 @@ def _latency(axes: Axes, result: LoadResult) -> None:
     """Draw the higher percentile below as the wider line, so that equal values stay visible."""
     times = _times(axes, result, "ms")
     drawn: list[float] = []
-    for name, width, opacity in (("max_ms", 8.0, 0.3), ("p99_ms", 3.5, 1.0), ("p50_ms", 1.2, 1.0)):
-        values = [getattr(second, name) or None for second in result.seconds]
-        drawn += [value for value in values if value]
-        axes.step(
-            times,
-            _steps(values),
-            where="post",
-            label=name.removesuffix("_ms"),
-            linewidth=width,
-            alpha=opacity,
-        )
+    for name, width, opacity in (("max", 8.0, 0.3), ("p99", 3.5, 1.0), ("p50", 1.2, 1.0)):
+        values = _steps(result, lambda second: getattr(second, f"{name}_ms") or None)  # noqa: B023 - called at once
+        drawn += [value for value in values if value > 0]
+        axes.step(times, values, where="post", label=name, linewidth=width, alpha=opacity)
     if drawn:
         _log_scale(axes, drawn)
     _legend(axes)
@@ -299,7 +281,7 @@ def _latency(axes: Axes, result: LoadResult) -> None:
 
 def _in_flight(axes: Axes, result: LoadResult) -> None:
     times = _times(axes, result, "in flight")
-    axes.step(times, _steps([second.in_flight for second in result.seconds]), where="post")
+    axes.step(times, _steps(result, attrgetter("in_flight")), where="post")
     axes.set_ylim(bottom=0)
 
 
@@ -323,41 +305,29 @@ def _distribution(axes: Axes, result: LoadResult) -> None:
 
 
 def _reasons(axes: Axes, result: LoadResult) -> None:
-    both = [(code, number, COLOURS["aborted"]) for code, number in result.aborted_by_code.items()]
-    both += [
-        (code, number, COLOURS["rejected"]) for code, number in result.rejected_by_code.items()
-    ]
-    _bars(axes, both, "orders")
+    by_code = {"aborted": result.aborted_by_code, "rejected": result.rejected_by_code}
+    bars = [(*bar, COLOURS[kind]) for kind, numbers in by_code.items() for bar in numbers.items()]
+    _bars(axes, bars, "orders")
 
 
 def _cpu(axes: Axes, result: LoadResult) -> None:
-    costs = [
-        (role, cost, "#4c72b0") for role, cost in result.cpu_us_per_order.items() if role != "total"
-    ]
-    _bars(axes, costs, f"µs, {result.cpu_us_per_order.get('total', 0):,.0f} in total")
+    costs = dict(result.cpu_us_per_order)
+    total = costs.pop("total", 0)
+    _bars(axes, [(*cost, "#4c72b0") for cost in costs.items()], f"µs, {total:,.0f} in total")
+
+
+def _share(role: str, second: SecondResult) -> float | None:
+    # A second without shares was not measured, which must not look like 0
+    return second.cpu_share.get(role, 0.0) if second.cpu_share else None
 
 
 def _utilisation(axes: Axes, result: LoadResult) -> None:
     times = _times(axes, result, f"of {result.processors} processors")
     roles = sorted({role for second in result.seconds for role in second.cpu_share})
-    # A second without shares was not measured, which must not look like 0
-    shares = [
-        _steps(
-            [
-                second.cpu_share.get(role, 0.0) if second.cpu_share else None
-                for second in result.seconds
-            ]
-        )
-        for role in roles
-    ]
+    shares = [_steps(result, partial(_share, role)) for role in roles]
     axes.stackplot(times, *shares, labels=map(_label, roles), step="post")
-    busy = [
-        None if second.busy is None else second.busy * result.processors
-        for second in result.seconds
-    ]
-    axes.step(
-        times, _steps(busy), where="post", color="black", linewidth=0.9, label="whole machine"
-    )
+    busy = [share * result.processors for share in _steps(result, attrgetter("busy"))]
+    axes.step(times, busy, where="post", color="black", linewidth=0.9, label="whole machine")
     axes.set_ylim(0, result.processors * 1.05)
     _legend(axes)
 
@@ -367,12 +337,8 @@ def _capacity(axes: Axes, result: LoadResult) -> None:
     steps = [step for step in result.capacity.steps if step.rate_per_s]
     for holds, colour in ((True, COLOURS["committed"]), (False, COLOURS["rejected"])):
         some = [step for step in steps if step.holds is holds]
-        axes.scatter(
-            [step.rate_per_s for step in some],
-            [step.p99_ms for step in some],
-            color=colour,
-            label="holds" if holds else "too high",
-        )
+        rates, latencies = [step.rate_per_s for step in some], [step.p99_ms for step in some]
+        axes.scatter(rates, latencies, color=colour, label="holds" if holds else "too high")
     axes.axhline(result.capacity.p99_ms_max, color=MARK, linestyle="--", linewidth=0.9)
     _log_scale(axes, [result.capacity.p99_ms_max, *(step.p99_ms for step in steps if step.p99_ms)])
     axes.set_xlabel("arrivals/s")

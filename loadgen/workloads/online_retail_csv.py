@@ -10,7 +10,6 @@ doi:10.24432/C5BW33 (CC BY 4.0).
 from __future__ import annotations
 
 import re
-from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -18,7 +17,7 @@ from decimal import ROUND_HALF_EVEN, Decimal
 from enum import StrEnum
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
 from raytx.loadgen.tables.numbers import COMMA, AmbiguousError
@@ -37,7 +36,7 @@ from raytx.loadgen.tables.table import (
     plain_name,
 )
 from raytx.loadgen.tables.times import is_date
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
 # Standard names of the columns (those of "Online Retail"), with other names that files use, such
@@ -50,7 +49,7 @@ COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "CustomerID": ("Customer No", "Customer Number"),
     "Country": (),
 }
-OPTIONAL = "Country"
+_REQUIRED = list(COLUMNS)[:-1]
 _NUMBERS = frozenset({"Quantity", "UnitPrice"})
 UNKNOWN_COUNTRY = "Unspecified"
 BAD_ROWS_SHOWN = 5
@@ -92,8 +91,7 @@ _ROWS_OF: Final[Mapping[str, str]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class CreditNote:
+class CreditNote(NamedTuple):
     """Returned goods; `after` is the number of orders before it; quantities are positive."""
 
     invoice: str
@@ -106,7 +104,7 @@ class CreditNote:
 class Trace:
     """A file's orders and credit notes in file order, and the number of rows by what they were."""
 
-    baskets: Baskets
+    baskets: list[Basket]
     credit_notes: list[CreditNote]
     rows: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
@@ -119,7 +117,7 @@ class Trace:
 
     def check_has_orders(self) -> None:
         """Refuse a trace without an order (E_INVALID_INPUT), and name why its rows are left out."""
-        if len(self.baskets):
+        if self.baskets:
             return
         causes = "; ".join(
             f"{rows:,} {_ROWS_OF[reason]}"
@@ -137,10 +135,8 @@ class Trace:
 class _BadRowError(Exception):
     """A row that cannot be parsed."""
 
-
-class _BadCellError(_BadRowError):
-    def __init__(self, column: str, problem: str) -> None:
-        super().__init__(f"column {column}: {problem}")
+    def __init__(self, problem: str, column: str = "") -> None:
+        super().__init__(f"column {column}: {problem}" if column else problem)
 
 
 def read_trace(
@@ -174,13 +170,10 @@ def read_trace(
     except TableError as error:
         raise DefiniteError(ErrorCode.TRACE_ROW, f"trace: {path}: {error}") from None
     except READ_ERRORS as error:
-        where = (
-            f"after row {sorter.trace.rows}"
-            if sorter is not None and sorter.trace.rows
-            else "from its start"
-        )
+        rows = sorter.trace.rows if sorter else 0
+        where = f"after row {rows}" if rows else "from its start"
         raise invalid_input(f"trace: {path} cannot be read {where}: {error}") from None
-    return sorter.finish()
+    return sorter.trace
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,11 +195,7 @@ def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
     for table in tables:
         for row in table.head:
             at = tuple(_position(row.cells, name, form.columns.get(name)) for name in COLUMNS)
-            missing = [
-                name
-                for name, place in zip(COLUMNS, at, strict=True)
-                if place < 0 and name != OPTIONAL
-            ]
+            missing = [name for name, place in zip(_REQUIRED, at, strict=False) if place < 0]
             if not missing:
                 found.append(_with_row_names(_Header(table, row.line, len(row.cells), at)))
                 break
@@ -219,11 +208,11 @@ def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
 
 
 def _no_header(nearest: tuple[list[str], Row] | None) -> NoReturn:
-    needed = ", ".join(name for name in COLUMNS if name != OPTIONAL)
+    needed = ", ".join(_REQUIRED)
     if nearest is None:
         raise TableError(f"it is empty; it needs a header naming {needed}")
     missing, row = nearest
-    if len(missing) >= len(COLUMNS) - 1:
+    if len(missing) == len(_REQUIRED):
         raise TableError(
             f"it has no header that names the columns {needed}; "
             f"it begins {','.join(row.cells)[:80]!r}"
@@ -258,13 +247,13 @@ def _with_row_names(header: _Header) -> _Header:
 
 class _Sorter:
     def __init__(self, header: _Header, form: TableFormat, *, skip_bad: bool) -> None:
-        self.trace = Trace(Baskets(), [])
+        self.trace = Trace([], [])
         self._skip_bad = skip_bad
         self._width, self._at = header.width, header.at
         self._cells = _Cells(header, form)
-        # Ten years of orders have four million lines: three integers each, not an object
-        self._orders: dict[str, tuple[str, str, array[int]]] = {}
-        self._skus: dict[str, int] = {}
+        self._orders: dict[str, Basket] = {}
+        # Ten years of orders have four million lines, most of which are equal to an earlier one
+        self._line = lru_cache(_CACHE)(Line)
         self._notes: dict[str, CreditNote] = {}
         self._sequence = _Sequence(header)
 
@@ -281,16 +270,6 @@ class _Sorter:
         """Return whether the first orders are complete: the file is sorted, and more followed."""
         return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 
-    def finish(self) -> Trace:
-        skus = list(self._skus)
-        for invoice in list(self._orders):
-            customer, country, numbers = self._orders.pop(invoice)
-            columns = zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True)
-            lines = (Line(skus[sku], quantity, price) for sku, quantity, price in columns)
-            self.trace.baskets.add(invoice, customer, country, lines)
-        self.trace.credit_notes.extend(self._notes.values())
-        return self.trace
-
     def _bad(self, problem: str) -> Skipped:
         if not self._skip_bad:
             raise DefiniteError(
@@ -306,18 +285,17 @@ class _Sorter:
         cells, at = row.cells, self._at
         if len(cells) != self._width and not has_width(cells, self._width):
             raise _BadRowError(f"{len(cells)} cells, the header has {self._width}")
-        name = self._cells.name
-        invoice, sku = name("InvoiceNo", cells[at[0]]), name("StockCode", cells[at[1]]).upper()
+        invoice, sku = _name("InvoiceNo", cells[at[0]]), _name("StockCode", cells[at[1]]).upper()
         quantity, price = self._cells.quantity(cells[at[2]]), self._cells.pence(cells[at[3]])
         customer = _customer(cells[at[4]])
         if not invoice:
-            raise _BadCellError("InvoiceNo", "empty")
+            raise _BadRowError("empty", "InvoiceNo")
         reason = _skip_reason(invoice, sku, quantity, price, customer)
         if reason is None:
             country = _country(cells[at[5]]) if at[5] >= 0 else UNKNOWN_COUNTRY
             if invoice not in self._orders:
                 self._sequence.add(int(invoice), cells)
-            self._sale(invoice, customer, country, Line(sku, quantity, price))
+            self._sale(invoice, customer, country, self._line(sku, quantity, price))
         elif (
             reason is Skipped.CREDIT_NOTE
             and _skip_reason("0", sku, -quantity, price, customer) is None
@@ -328,17 +306,17 @@ class _Sorter:
     def _sale(self, invoice: str, customer: str, country: str, line: Line) -> None:
         order = self._orders.get(invoice)
         if order is None:
-            order = self._orders[invoice] = (customer, country, array("q"))
-        elif order[0] != customer:
-            raise _BadCellError("CustomerID", f"invoice {invoice} has two customers")
-        order[2].extend(
-            (self._skus.setdefault(line.sku, len(self._skus)), line.quantity, line.unit_price_minor)
-        )
+            order = self._orders[invoice] = Basket(invoice, customer, country, [])
+            self.trace.baskets.append(order)
+        elif order.customer != customer:
+            raise _BadRowError(f"invoice {invoice} has two customers", "CustomerID")
+        order.lines.append(line)
 
     def _credit(self, invoice: str, customer: str, line: Line) -> None:
         note = self._notes.get(invoice)
         if note is None:
             note = self._notes[invoice] = CreditNote(invoice, customer, len(self._orders), [])
+            self.trace.credit_notes.append(note)
         if note.customer == customer:
             note.lines.append(line)
 
@@ -403,30 +381,27 @@ class _Cells:
             if name in _NUMBERS:
                 cells = (row.cells[place] for row in header.rows() if place < len(row.cells))
                 self._numbers.learn(cells, whole=name == "Quantity")
-        self.quantity, self.pence = (
-            lru_cache(_CACHE)(self._quantity),
-            lru_cache(_CACHE)(self._pence),
-        )
-        self.name = lru_cache(_CACHE)(_name)
+        self.quantity = lru_cache(_CACHE)(self._quantity)
+        self.pence = lru_cache(_CACHE)(self._pence)
 
     def _quantity(self, text: str) -> int:
         number = self._number("Quantity", text)
         if number is None or number != number.to_integral_value():
-            raise _BadCellError("Quantity", f"{text[:40]!r} is not a whole number")
+            raise _BadRowError(f"{text[:40]!r} is not a whole number", "Quantity")
         if abs(number) > QUANTITY_MAX:
-            raise _BadCellError("Quantity", f"{number} is beyond {QUANTITY_MAX}")
+            raise _BadRowError(f"{number} is beyond {QUANTITY_MAX}", "Quantity")
         return int(number)
 
     def _pence(self, text: str) -> int:
         number = self._number("UnitPrice", text)
         if number is None:
             example = "2,55" if self._numbers.decimal == COMMA else "2.55"
-            raise _BadCellError(
-                "UnitPrice", f"{text[:40]!r} is not an amount of pounds such as {example}"
+            raise _BadRowError(
+                f"{text[:40]!r} is not an amount of pounds such as {example}", "UnitPrice"
             )
         pence = int((number * 100).to_integral_value(ROUND_HALF_EVEN))
         if abs(pence) > AMOUNT_MINOR_MAX:
-            raise _BadCellError("UnitPrice", f"{text[:40]!r} is beyond {AMOUNT_MINOR_MAX} pence")
+            raise _BadRowError(f"{text[:40]!r} is beyond {AMOUNT_MINOR_MAX} pence", "UnitPrice")
         return pence
 
     def _number(self, column: str, text: str) -> Decimal | None:
@@ -438,12 +413,13 @@ class _Cells:
             return None
 
 
+@lru_cache(_CACHE)
 def _name(column: str, text: str) -> str:
     """Return an invoice or a product; tools that read them as numbers write 536365.0."""
     try:
         text = check_text(text.strip())
     except ValueError as error:
-        raise _BadCellError(column, str(error)) from None
+        raise _BadRowError(str(error), column) from None
     found = _WHOLE.fullmatch(text)
     return found[1] if found else text
 
@@ -452,7 +428,7 @@ def _name(column: str, text: str) -> str:
 def _customer(text: str) -> str:
     found = _CUSTOMER.fullmatch(text.strip())
     if not found and not is_missing(text):
-        raise _BadCellError("CustomerID", f"{text[:40]!r} is not a number of at most 12 digits")
+        raise _BadRowError(f"{text[:40]!r} is not a number of at most 12 digits", "CustomerID")
     return found[1] if found else ""
 
 
@@ -463,8 +439,7 @@ def _country(text: str) -> str:
     return UNKNOWN_COUNTRY if is_missing(country) and country != "NA" else country
 
 
-@dataclass(frozen=True, slots=True)
-class Return:
+class Return(NamedTuple):
     """The part of a credit note that refunds the basket at position `order`.
 
     `after` is the number of orders before the note, in file order.
@@ -476,8 +451,7 @@ class Return:
     lines: tuple[Line, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Returns:
+class Returns(NamedTuple):
     """Matched returns in file order, and the number of credit note lines without a fitting sale."""
 
     matched: Sequence[Return]
@@ -509,37 +483,19 @@ def match_returns(baskets: Baskets, notes: Sequence[CreditNote]) -> Returns:
     position = unmatched = 0
     matched: list[Return] = []
     for note in notes:
-        while position < note.after:
-            _sell(baskets, position, wanted, sold)
-            position += 1
-        by_order, missed = _match(note, sold)
-        unmatched += missed
-        matched += [
-            Return(note.invoice, note.after, order, tuple(lines))
-            for order, lines in sorted(by_order.items())
-        ]
+        for order in range(position, note.after):
+            for line in baskets[order].lines:
+                if (goods := (baskets[order].customer, line.sku, line.unit_price_minor)) in wanted:
+                    sold[goods].append(_Sold(order, line.quantity))
+        position = max(position, note.after)
+        by_order: defaultdict[int, list[Line]] = defaultdict(list)
+        for line in note.lines:
+            sales = reversed(sold[note.customer, line.sku, line.unit_price_minor])
+            if sale := next((sale for sale in sales if sale.left >= line.quantity), None):
+                sale.left -= line.quantity
+                by_order[sale.order].append(line)
+            else:
+                unmatched += 1
+        for order, lines in sorted(by_order.items()):
+            matched.append(Return(note.invoice, note.after, order, tuple(lines)))
     return Returns(matched, unmatched)
-
-
-def _sell(
-    baskets: Baskets, position: int, wanted: set[_Goods], sold: dict[_Goods, list[_Sold]]
-) -> None:
-    customer = baskets.customer(position)
-    for line in baskets.lines(position):
-        goods = (customer, line.sku, line.unit_price_minor)
-        if goods in wanted:
-            sold[goods].append(_Sold(position, line.quantity))
-
-
-def _match(note: CreditNote, sold: dict[_Goods, list[_Sold]]) -> tuple[dict[int, list[Line]], int]:
-    by_order: defaultdict[int, list[Line]] = defaultdict(list)
-    missed = 0
-    for line in note.lines:
-        sales = sold.get((note.customer, line.sku, line.unit_price_minor), [])
-        sale = next((sale for sale in reversed(sales) if sale.left >= line.quantity), None)
-        if sale is None:
-            missed += 1
-        else:
-            sale.left -= line.quantity
-            by_order[sale.order].append(line)
-    return by_order, missed

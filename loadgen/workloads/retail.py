@@ -9,77 +9,53 @@ import random
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 from itertools import accumulate
+from typing import NamedTuple
 
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.orchestrator.errors import invalid_input
 
 SKUS = 3_659
 CUSTOMERS = 4_334
 # About a year of orders; a longer run repeats them, which bounds the memory
 DISTINCT_MAX = 20_000
-# Points (probability, value), both rising
-Curve = Sequence[tuple[float, float]]
-LINES_PER_ORDER: Curve = (
-    (0.0, 1),
-    (0.05, 1),
-    (0.25, 7),
-    (0.5, 15),
-    (0.75, 28),
-    (0.9, 48),
-    (0.95, 65),
-    (0.99, 111),
-    (0.9995, 350),
-    (1.0, 541),
+
+
+class Curve(NamedTuple):
+    """A quantile function; between two points it grows geometrically, or else linearly."""
+
+    probabilities: Sequence[float]
+    values: Sequence[float]
+    is_linear: bool = False
+
+    def at(self, probability: float) -> float:
+        upper = bisect_left(self.probabilities, probability, lo=1)
+        p0, p1 = self.probabilities[upper - 1 : upper + 1]
+        v0, v1 = self.values[upper - 1 : upper + 1]
+        part = (probability - p0) / (p1 - p0)
+        return v0 + (v1 - v0) * part if self.is_linear else v0 * math.exp(math.log(v1 / v0) * part)
+
+
+LINES_PER_ORDER = Curve(
+    (0.0, 0.05, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.9995, 1.0),
+    (1, 1, 7, 15, 28, 48, 65, 111, 350, 541),
 )
-QUANTITY_PER_LINE: Curve = (
-    (0.0, 1),
-    (0.25, 1),
-    (0.5, 3),
-    (0.75, 11),
-    (0.9, 24),
-    (0.95, 30),
-    (0.99, 100),
-    (0.999, 436),
-    (1.0, 2_000),
+QUANTITY_PER_LINE = Curve(
+    (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.999, 1.0), (1, 1, 3, 11, 24, 30, 100, 436, 2_000)
 )
-PRICE_MINOR_PER_LINE: Curve = (
-    (0.0, 4),
-    (0.01, 29),
-    (0.05, 42),
-    (0.1, 65),
-    (0.25, 125),
-    (0.5, 208),
-    (0.75, 413),
-    (0.9, 762),
-    (0.95, 995),
-    (0.99, 1_663),
-    (0.999, 3_329),
-    (1.0, 64_950),
+PRICE_MINOR_PER_LINE = Curve(
+    (0.0, 0.01, 0.05, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.999, 1.0),
+    (4, 29, 42, 65, 125, 208, 413, 762, 995, 1_663, 3_329, 64_950),
 )
-ORDERS_PER_CUSTOMER: Curve = (
-    (0.0, 1),
-    (0.347, 1),
-    (0.5, 2),
-    (0.75, 5),
-    (0.9, 9),
-    (0.95, 13),
-    (0.99, 30),
-    (0.999, 90),
-    (1.0, 206),
+ORDERS_PER_CUSTOMER = Curve(
+    (0.0, 0.347, 0.5, 0.75, 0.9, 0.95, 0.99, 0.999, 1.0), (1, 1, 2, 5, 9, 13, 30, 90, 206)
 )
-RANKS_BY_SHARE: Curve = (
-    (0.0, 0),
-    (0.005, 1),
-    (0.035, 10),
-    (0.2, 100),
-    (0.46, 366),
-    (0.75, 1_000),
-    (0.93, 2_000),
-    (1.0, SKUS),
+RANKS_BY_SHARE = Curve(
+    (0.0, 0.005, 0.035, 0.2, 0.46, 0.75, 0.93, 1.0),
+    (0, 1, 10, 100, 366, 1_000, 2_000, SKUS),
+    is_linear=True,
 )
 COUNTRIES = (
     ("United Kingdom", 17_901),
@@ -103,8 +79,7 @@ LINES_MAX = 1_000
 _LINE_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
 
 
-@dataclass(frozen=True, slots=True)
-class LineRange:
+class LineRange(NamedTuple):
     """Lines per order, uniformly from `least` to `most`, instead of the measured distribution."""
 
     least: int
@@ -136,20 +111,16 @@ def make_baskets(
     Each `part` (a driver process) gets different orders of the same shop.
     """
     draw = random.Random(f"{seed + part}/orders")
-    shop: _Shop | _Even = (
-        _Shop(seed)
-        if profile is OrderProfile.RETAIL
-        else _Even(seed, SKUS if profile is OrderProfile.UNIFORM else 1)
-    )
+    skus = 1 if profile is OrderProfile.HOT else SKUS
+    shop = _Shop(seed) if profile is OrderProfile.RETAIL else _Even(seed, skus)
     lines = lines or _LINES.get(profile)
     sizes = _table(LINES_PER_ORDER)
-    baskets = Baskets()
+    baskets = []
     for number in range(min(orders, DISTINCT_MAX)):
         size = draw.randint(lines.least, lines.most) if lines else sizes[int(draw.random() * TABLE)]
         customer, country = shop.customer(draw)
-        baskets.add(
-            str(500_000 + number), customer, country, [shop.line(draw) for _ in range(size)]
-        )
+        ordered = [shop.line(draw) for _ in range(size)]
+        baskets.append(Basket(str(500_000 + number), customer, country, ordered))
     return baskets
 
 
@@ -174,11 +145,11 @@ class _Shop:
         draw = random.Random(f"{seed}/shop")
         self._skus = [f"{number:05d}" for number in draw.sample(range(10_000, 95_000), SKUS)]
         self._dear = [draw.random() for _ in range(SKUS)]
-        self._prices = [round(_at(PRICE_MINOR_PER_LINE, dear)) for dear in self._dear]
-        self._ranks = _ranks()
+        self._prices = [round(PRICE_MINOR_PER_LINE.at(dear)) for dear in self._dear]
+        self._ranks = _table(RANKS_BY_SHARE)
         self._quantities = _table(QUANTITY_PER_LINE)
         weights = (
-            _at(ORDERS_PER_CUSTOMER, (number + 0.5) / CUSTOMERS) for number in range(CUSTOMERS)
+            ORDERS_PER_CUSTOMER.at((number + 0.5) / CUSTOMERS) for number in range(CUSTOMERS)
         )
         self._customers = list(accumulate(weights))
         names = [name for name, _ in COUNTRIES]
@@ -201,24 +172,8 @@ class _Shop:
 
 @cache
 def _table(curve: Curve) -> Sequence[int]:
-    return tuple(round(_at(curve, (number + 0.5) / TABLE)) for number in range(TABLE))
-
-
-@cache
-def _ranks() -> Sequence[int]:
-    return tuple(
-        int(_at(RANKS_BY_SHARE, (number + 0.5) / TABLE, linear=True)) for number in range(TABLE)
-    )
-
-
-def _at(curve: Curve, probability: float, *, linear: bool = False) -> float:
-    """Return the curve's value; between two points it grows geometrically, or linearly."""
-    upper = bisect_left(curve, (probability,), lo=1)
-    (p0, v0), (p1, v1) = curve[upper - 1], curve[upper]
-    part = (probability - p0) / (p1 - p0)
-    if linear:
-        return v0 + (v1 - v0) * part
-    return v0 * math.exp(math.log(v1 / v0) * part)
+    whole = int if curve.is_linear else round
+    return tuple(whole(curve.at((number + 0.5) / TABLE)) for number in range(TABLE))
 
 
 def parse_lines(text: str | None) -> LineRange | None:

@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Baskets, Line, demand_of
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
@@ -118,11 +118,11 @@ class Workload(Source):
         returns: Sequence[Return] = (),
         stock_share: Decimal | None = None,
     ) -> None:
-        if not len(baskets):
+        if not baskets:
             raise invalid_input("there is no order to place")
         self.baskets, self.orders, self.run, self.matched = baskets, orders, run, returns
         self.round = len(baskets)
-        self.demand = baskets.demand(orders)
+        self.demand = demand_of(baskets, orders)
         rounds, rest = divmod(orders, self.round)
         self.returns = rounds * len(returns) + sum(item.after <= rest for item in returns)
         self._stock_share = stock_share
@@ -136,7 +136,7 @@ class Workload(Source):
         return SeedDataFeed(self.run, self.seed_inputs())
 
     def contents(self, orders: int) -> dict[str, int]:
-        demand = self.demand if orders == self.orders else self.baskets.demand(orders)
+        demand = self.demand if orders == self.orders else demand_of(self.baskets, orders)
         return {"lines": demand.lines, "units": demand.units, "amount_minor": demand.amount_minor}
 
     def work(self, number: int) -> Work:
@@ -161,13 +161,12 @@ class Workload(Source):
     def order_id(self, number: int) -> str:
         """Return id and key of one order: run, invoice, repetition."""
         repetition, position = divmod(number, self.round)
-        return f"{self.run}-{self.baskets.invoice(position)}-{repetition}"
+        return f"{self.run}-{self.baskets[position].invoice}-{repetition}"
 
     def _order(self, number: int) -> Work:
-        position = number % self.round
-        order_id, customer = self.order_id(number), self.baskets.customer(position)
-        lines, amount = _lines(self.baskets.lines(position))
-        country = self.baskets.country(position)
+        order_id, basket = self.order_id(number), self.baskets[number % self.round]
+        customer, country = basket.customer, basket.country
+        lines, amount = _lines(basket.lines)
         known = self._customers.get((customer, country))
         if known is None:
             known = self._customers[customer, country] = _customer(customer, country)
@@ -183,12 +182,12 @@ class Workload(Source):
     def _return(self, returned: int) -> Work:
         repetition, position = divmod(returned, len(self.matched))
         item, order = self.matched[position], self.order_of(returned)
-        return_id = f"{self.run}-{item.note}-{self.baskets.invoice(item.order)}-{repetition}"
+        return_id = f"{self.run}-{item.note}-{self.baskets[item.order].invoice}-{repetition}"
         lines, amount = _lines(item.lines)
         data = {
             "return_id": return_id,
             "order_id": self.order_id(order),
-            "customer": self.baskets.customer(order % self.round),
+            "customer": self.baskets[order % self.round].customer,
             "lines": lines,
             "amount_minor": amount,
         }
@@ -288,7 +287,8 @@ def _customer(customer: str, country: str) -> dict[str, Any]:
 def _lines(lines: Sequence[Line]) -> tuple[list[dict[str, Any]], int]:
     amount = 0
     plain = []
-    for sku, quantity, price in lines:
+    for line in lines:
+        sku, quantity, price = line.sku, line.quantity, line.unit_price_minor
         plain.append({"sku": sku, "quantity": quantity, "unit_price_minor": price})
         amount += quantity * price
     return plain, amount

@@ -11,7 +11,7 @@ import pytest
 
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import Times
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer, OrderFeed, SeedDataFeed, Workload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
@@ -70,8 +70,8 @@ class ThreadClient(ImmediateClient):
 
 
 def workload(orders, returns=()):
-    made = Baskets()
-    made.add("1", "17850", "France", [Line("22423", 4, 1_275)])
+    made = []
+    made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
     return Workload(made, orders=orders, run="run", returns=returns)
 
 

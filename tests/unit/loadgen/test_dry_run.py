@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from raytx.loadgen.cli import cli
 from raytx.loadgen.load_command import parse_columns
 from raytx.loadgen.load_plan import LoadPlan, prepare
-from raytx.loadgen.workloads.baskets import Baskets
+from raytx.loadgen.workloads.baskets import Basket
 from raytx.orchestrator.errors import DefiniteError
 
 HEADER = "Beleg;StockCode;Quantity;Price;Customer ID;Country"
@@ -142,12 +142,8 @@ def test_a_column_that_nobody_looks_for_is_refused(text):
 
 
 def test_processes_are_given_their_part_of_a_trace_that_was_read_once(tmp_path):
-    baskets = Baskets()
-    for number in range(5):
-        baskets.add(str(number), "14001", "Norway", [])
+    baskets = [Basket(str(number), "14001", "Norway", []) for number in range(5)]
     plan = LoadPlan(data=tmp_path, app="a:b", trace=tmp_path / "not read again", processes=2)
-    parts = [
-        prepare(plan.share(index), "run", baskets.part(index, 2)).workload for index in range(2)
-    ]
+    parts = [prepare(plan.share(index), "run", baskets[index::2]).workload for index in range(2)]
     assert [part.orders for part in parts] == [3, 2]
     assert parts[1].order_id(0) == "run-1-0"

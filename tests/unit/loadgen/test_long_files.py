@@ -49,7 +49,7 @@ ROWS = many(1_000)
 
 
 def first_orders(trace):
-    return [(trace.baskets.invoice(at), trace.baskets.lines(at)) for at in range(WANTED)]
+    return [(trace.baskets[at].invoice, trace.baskets[at].lines) for at in range(WANTED)]
 
 
 def plan_for(path, **options):
@@ -111,7 +111,7 @@ def test_processes_share_one_reading_of_the_first_orders(tmp_path):
     baskets = prepare(plan).trace.baskets
     assert len(baskets) <= plan.orders + plan.processes + ORDERS_AHEAD
     path.unlink()
-    parts = [prepare(plan.share(at), "run", baskets.part(at, 3)).workload for at in range(3)]
+    parts = [prepare(plan.share(at), "run", baskets[at::3]).workload for at in range(3)]
     placed = [part.order_id(number) for part in parts for number in range(part.orders)]
     assert sorted(placed) == [f"run-{800_000 + order}-0" for order in range(200)]
 

@@ -16,7 +16,7 @@ from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, Times, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load import describe
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from unit.loadgen.test_closed_loop import ImmediateClient
@@ -49,8 +49,8 @@ class Slow:
 
 
 def feed(orders=100_000):
-    made = Baskets()
-    made.add("1", "17850", "France", [Line("22423", 4, 1_275)])
+    made = []
+    made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
     return OrderFeed(Workload(made, orders=orders, run="run"))
 
 

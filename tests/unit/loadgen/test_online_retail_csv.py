@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raytx.loadgen.workloads.baskets import Line
+from raytx.loadgen.workloads.baskets import Line, demand_of
 from raytx.loadgen.workloads.online_retail_csv import Skipped, read_trace
 from raytx.orchestrator.errors import DefiniteError
 
@@ -43,10 +43,10 @@ def test_lines_of_one_invoice_are_one_order_even_apart(tmp_path):
         )
     )
     assert len(trace.baskets) == 2
-    assert trace.baskets.invoice(0) == "536365"
-    assert trace.baskets.lines(0) == [Line("85123A", 6, 255), Line("71053", 1, 339)]
-    assert (trace.baskets.customer(0), trace.baskets.country(0)) == ("17850", "United Kingdom")
-    demand = trace.baskets.demand(2)
+    assert trace.baskets[0].invoice == "536365"
+    assert trace.baskets[0].lines == [Line("85123A", 6, 255), Line("71053", 1, 339)]
+    assert (trace.baskets[0].customer, trace.baskets[0].country) == ("17850", "United Kingdom")
+    demand = demand_of(trace.baskets, 2)
     assert (demand.lines, demand.units, demand.amount_minor) == (3, 13, 6 * 255 + 6 * 255 + 339)
 
 
@@ -54,8 +54,8 @@ def test_codes_are_folded_to_upper_case_and_a_sku_on_several_lines_is_summed(tmp
     trace = read_trace(
         write(tmp_path, row(sku="85123a", price="2.55"), row(sku="85123A", price="1.10"))
     )
-    assert [line.sku for line in trace.baskets.lines(0)] == ["85123A", "85123A"]
-    demand = trace.baskets.demand(1)
+    assert [line.sku for line in trace.baskets[0].lines] == ["85123A", "85123A"]
+    demand = demand_of(trace.baskets, 1)
     assert demand.units_by_sku == {"85123A": 12}
     assert demand.minor_by_customer == {"17850": 6 * 255 + 6 * 110}
 
@@ -80,7 +80,7 @@ def test_a_row_that_is_no_order_line_is_counted_by_reason(tmp_path, odd, reason)
     trace = read_trace(write(tmp_path, GOOD, row(**odd)))
     assert trace.rows == 2
     assert trace.skipped == {reason: 1}
-    assert trace.baskets.demand(1).lines == 1
+    assert demand_of(trace.baskets, 1).lines == 1
 
 
 @pytest.mark.parametrize(
@@ -110,13 +110,13 @@ def test_skip_bad_counts_broken_rows_and_tells_the_first(tmp_path):
     trace = read_trace(write(tmp_path, GOOD, row(quantity="six"), row(sku="22423")), skip_bad=True)
     assert trace.skipped == {Skipped.BAD_ROW: 1}
     assert trace.bad == ["row 2 (line 3 of the file), column Quantity: 'six' is not a whole number"]
-    assert trace.baskets.demand(1).lines == 2
+    assert demand_of(trace.baskets, 1).lines == 2
 
 
 def test_skip_bad_goes_on_after_a_row_that_is_not_csv(tmp_path):
     trace = read_trace(write(tmp_path, GOOD, row(text='"a"b'), row(sku="22423")), skip_bad=True)
     assert trace.skipped == {Skipped.BAD_ROW: 1}
-    assert trace.baskets.demand(1).lines == 2
+    assert demand_of(trace.baskets, 1).lines == 2
 
 
 def test_two_customers_on_one_invoice_are_a_broken_row(tmp_path):
@@ -128,7 +128,7 @@ def test_xz_and_plain_read_the_same(tmp_path):
     plain = write(tmp_path, GOOD, row(sku="22423"))
     packed = tmp_path / "trace.csv.xz"
     packed.write_bytes(lzma.compress(plain.read_bytes()))
-    assert read_trace(packed).baskets.lines(0) == read_trace(plain).baskets.lines(0)
+    assert read_trace(packed).baskets[0].lines == read_trace(plain).baskets[0].lines
 
 
 def test_a_truncated_archive_is_refused(tmp_path):
@@ -141,8 +141,8 @@ def test_a_truncated_archive_is_refused(tmp_path):
 def test_header_may_be_reordered_and_needs_the_columns(tmp_path):
     header = "CustomerID,Quantity,UnitPrice,StockCode,InvoiceNo"
     trace = read_trace(write(tmp_path, "17850.0,6,2.55,85123A,536365", header=header))
-    assert trace.baskets.lines(0) == [Line("85123A", 6, 255)]
-    assert trace.baskets.customer(0) == "17850"
+    assert trace.baskets[0].lines == [Line("85123A", 6, 255)]
+    assert trace.baskets[0].customer == "17850"
     with pytest.raises(DefiniteError, match="no column UnitPrice"):
         read_trace(write(tmp_path, header="CustomerID,Quantity,StockCode,InvoiceNo"))
 
@@ -161,7 +161,7 @@ def test_prices_are_rounded_half_to_even_pence_without_floats(tmp_path):
             tmp_path, row(price="0.025"), row(price="0.035"), row(price="649.5"), row(price="1.005")
         )
     )
-    assert [line.unit_price_minor for line in trace.baskets.lines(0)] == [2, 4, 64_950, 100]
+    assert [line.unit_price_minor for line in trace.baskets[0].lines] == [2, 4, 64_950, 100]
 
 
 def test_credit_notes_keep_their_place_and_leave_out_what_cannot_come_back(tmp_path):

@@ -11,7 +11,7 @@ import pytest
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.clients.open_loop import OpenLoop
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
@@ -39,8 +39,8 @@ class Client:
 
 
 def feed(orders=10_000):
-    made = Baskets()
-    made.add("1", "17850", "France", [Line("22423", 4, 1_275)])
+    made = []
+    made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
     return OrderFeed(Workload(made, orders=orders, run="run"))
 
 

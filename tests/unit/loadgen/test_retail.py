@@ -2,12 +2,13 @@ from __future__ import annotations
 
 from collections import Counter
 
+from raytx.loadgen.workloads.baskets import demand_of
 from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, make_baskets
 
 
 def content(baskets):
     return [
-        (baskets.customer(n), baskets.country(n), baskets.lines(n)) for n in range(len(baskets))
+        (baskets[n].customer, baskets[n].country, baskets[n].lines) for n in range(len(baskets))
     ]
 
 
@@ -19,7 +20,7 @@ def test_the_same_seed_gives_the_same_orders_and_another_seed_others():
 
 def test_lines_may_be_bounded():
     baskets = make_baskets(300, 1, LineRange(1, 3))
-    assert {len(baskets.lines(n)) for n in range(300)} == {1, 2, 3}
+    assert {len(baskets[n].lines) for n in range(300)} == {1, 2, 3}
 
 
 def test_a_long_run_repeats_a_bounded_number_of_orders():
@@ -28,14 +29,14 @@ def test_a_long_run_repeats_a_bounded_number_of_orders():
 
 def test_the_shape_is_the_measured_one():
     baskets = make_baskets(3_000, 1)
-    sizes = sorted(len(baskets.lines(n)) for n in range(3_000))
+    sizes = sorted(len(baskets[n].lines) for n in range(3_000))
     skus = Counter(
-        line.sku for n in range(3_000) for line in {x.sku: x for x in baskets.lines(n)}.values()
+        line.sku for n in range(3_000) for line in {x.sku: x for x in baskets[n].lines}.values()
     )
-    prices = sorted(line.unit_price_minor for n in range(3_000) for line in baskets.lines(n))
-    quantities = sorted(line.quantity for n in range(3_000) for line in baskets.lines(n))
+    prices = sorted(line.unit_price_minor for n in range(3_000) for line in baskets[n].lines)
+    quantities = sorted(line.quantity for n in range(3_000) for line in baskets[n].lines)
     top = [units for _, units in skus.most_common()]
-    demand = baskets.demand(3_000)
+    demand = demand_of(baskets, 3_000)
     assert 13 <= sizes[1_500] <= 17
     assert 43 <= sizes[2_700] <= 53
     assert 0.15 <= sum(top[:100]) / sum(top) <= 0.25

@@ -1,15 +1,15 @@
 from __future__ import annotations
 
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import CreditNote, Return, match_returns
 
 MUG = Line("22423", 4, 1_275)
 
 
 def baskets(*orders: tuple[str, list[Line]]) -> Baskets:
-    made = Baskets()
+    made = []
     for number, (customer, lines) in enumerate(orders):
-        made.add(str(536_365 + number), customer, "France", lines)
+        made.append(Basket(str(536_365 + number), customer, "France", lines))
     return made
 
 

@@ -71,10 +71,10 @@ def found(path, **options):
     trace = read_trace(path, **options)
     orders = [
         (
-            trace.baskets.invoice(at),
-            trace.baskets.customer(at),
-            trace.baskets.country(at),
-            trace.baskets.lines(at),
+            trace.baskets[at].invoice,
+            trace.baskets[at].customer,
+            trace.baskets[at].country,
+            trace.baskets[at].lines,
         )
         for at in range(len(trace.baskets))
     ]
@@ -259,7 +259,7 @@ def test_a_missing_value_is_no_customer_no_country_and_no_number(tmp_path, expec
 
 
 def test_namibia_is_not_missing(tmp_path):
-    assert read_trace(save(tmp_path, text(column(7, lambda _: "NA")))).baskets.country(0) == "NA"
+    assert read_trace(save(tmp_path, text(column(7, lambda _: "NA")))).baskets[0].country == "NA"
 
 
 def typed(row):
@@ -292,7 +292,7 @@ def test_a_workbook_may_hold_numbers_as_text(tmp_path, expected):
         for price in (1.234, "0,85", "2,5", 1)
     ]
     trace = read_trace(write_workbook(tmp_path / "b.xlsx", Orders=[HEADER, *mixed]), skip_bad=True)
-    assert [line.unit_price_minor for line in trace.baskets.lines(0)] == [85, 250, 100]
+    assert [line.unit_price_minor for line in trace.baskets[0].lines] == [85, 250, 100]
     assert "'1.2340' is not an amount" in trace.bad[0]
 
 
@@ -396,7 +396,7 @@ def test_an_open_quote_costs_its_own_row(tmp_path, opened, last):
     trace = read_trace(path, skip_bad=True)
     assert trace.skipped[Skipped.BAD_ROW] == 1
     assert trace.rows == len(ROWS) + 1 + 1 + len(ROWS) * 20 + 1
-    assert [trace.baskets.invoice(at) for at in range(len(trace.baskets))] == [
+    assert [trace.baskets[at].invoice for at in range(len(trace.baskets))] == [
         "700001",
         "700004",
         "700010",

@@ -5,7 +5,7 @@ from decimal import Decimal
 import pytest
 
 from raytx.actors.shop import app
-from raytx.loadgen.workloads.baskets import Baskets, Line
+from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.loadgen.workloads.workload import (
     OPEN_BOOKS,
@@ -23,10 +23,10 @@ MUG, TRAY = Line("22423", 4, 1_275), Line("23407", 2, 995)
 
 
 def baskets(orders: int = 3) -> Baskets:
-    made = Baskets()
-    for number in range(orders):
-        made.add(str(536_365 + number), str(17_850 + number), "France", [MUG, TRAY, MUG])
-    return made
+    return [
+        Basket(str(536_365 + number), str(17_850 + number), "France", [MUG, TRAY, MUG])
+        for number in range(orders)
+    ]
 
 
 def workload(orders: int = 3, *, of: int = 3, **options) -> Workload:
@@ -102,9 +102,10 @@ def test_a_stock_share_is_rounded_but_never_to_nothing():
 
 
 def test_large_sums_are_split_into_lines_that_fit():
-    made = Baskets()
-    for number in range(150):
-        made.add(str(number), "1", "France", [Line("22423", 10_000_000, 1_000_000)])
+    made = [
+        Basket(str(number), "1", "France", [Line("22423", 10_000_000, 1_000_000)])
+        for number in range(150)
+    ]
     load = Workload(made, orders=150, run="run")
     stock, accounts = load.seed_inputs()
     assert [line["quantity"] for line in stock["stock"]] == [1_000_000_000, 500_000_000]
@@ -115,7 +116,7 @@ def test_large_sums_are_split_into_lines_that_fit():
 
 def test_no_orders_is_refused():
     with pytest.raises(DefiniteError, match="no order"):
-        Workload(Baskets(), orders=1, run="run")
+        Workload([], orders=1, run="run")
 
 
 def test_a_return_comes_in_its_place_once_its_order_has_committed():
