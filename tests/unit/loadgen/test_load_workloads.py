@@ -194,16 +194,16 @@ def test_an_app_is_a_workload_where_one_of_its_sagas_has_an_example(
 
 def test_uniform_orders_spread_over_everything_and_hot_ones_share_one_sku():
     uniform = make_baskets(3_000, 1, profile=OrderProfile.UNIFORM)
-    lines = [line for number in range(len(uniform)) for line in uniform.lines(number)]
+    lines = [line for number in range(len(uniform)) for line in uniform[number].lines]
     by_sku = Counter(line.sku for line in lines)
     assert len(by_sku) > 2_000
     assert by_sku.most_common(1)[0][1] < 15
-    assert {len(uniform.lines(number)) for number in range(len(uniform))} == {1, 2, 3}
+    assert {len(uniform[number].lines) for number in range(len(uniform))} == {1, 2, 3}
     hot = make_baskets(100, 1, profile=OrderProfile.HOT)
     assert {
-        (len(hot.lines(n)), hot.lines(n)[0].sku, hot.lines(n)[0].quantity) for n in range(100)
-    } == {(1, hot.lines(0)[0].sku, 1)}
-    assert len({hot.customer(number) for number in range(100)}) > 90
+        (len(hot[n].lines), hot[n].lines[0].sku, hot[n].lines[0].quantity) for n in range(100)
+    } == {(1, hot[0].lines[0].sku, 1)}
+    assert len({hot[number].customer for number in range(100)}) > 90
 
 
 @pytest.mark.parametrize(
@@ -261,10 +261,10 @@ def test_processes_have_parts_that_add_up():
 def test_processes_order_of_one_shop_and_each_something_else(workload, skus):
     whole = plan(workload=workload, orders=16_000, processes=4)
     parts = [prepare(whole.share(index)).workload.baskets for index in range(4)]
-    lines = [line for part in parts for number in range(len(part)) for line in part.lines(number)]
+    lines = [line for part in parts for number in range(len(part)) for line in part[number].lines]
     assert len({line.sku for line in lines}) <= skus
     assert len({(line.sku, line.unit_price_minor) for line in lines}) <= skus
-    assert len({tuple(part.customer(number) for number in range(20)) for part in parts}) == 4
+    assert len({tuple(part[number].customer for number in range(20)) for part in parts}) == 4
 
 
 def test_samples_are_shared_out_one_by_one():

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import CreditNote, Return, match_returns
 
@@ -18,7 +20,7 @@ def note(after: int, *lines: Line, customer: str = "17850", invoice: str = "C1")
 
 
 def back(quantity: int) -> Line:
-    return MUG._replace(quantity=quantity)
+    return Line(MUG.sku, quantity, MUG.unit_price_minor)
 
 
 def test_the_latest_earlier_sale_that_fits_is_taken():
@@ -42,7 +44,7 @@ def test_customer_price_and_quantity_must_fit():
     sold = baskets(("17850", [MUG]))
     other = [
         note(1, back(1), customer="13047"),
-        note(1, MUG._replace(unit_price_minor=1_200)),
+        note(1, replace(MUG, unit_price_minor=1_200)),
         note(1, back(5)),
     ]
     found = match_returns(sold, other)

@@ -15,6 +15,7 @@ import pytest
 
 from raytx.loadgen.tables.numbers import COMMA, POINT
 from raytx.loadgen.tables.table import TableFormat
+from raytx.loadgen.workloads.baskets import Line
 from raytx.loadgen.workloads.online_retail_csv import UNKNOWN_COUNTRY, Skipped, read_trace
 from raytx.orchestrator.errors import DefiniteError
 from unit.loadgen.workbook_file import write_workbook
@@ -69,15 +70,7 @@ def column(index, change, rows=ROWS):
 
 def found(path, **options):
     trace = read_trace(path, **options)
-    orders = [
-        (
-            trace.baskets[at].invoice,
-            trace.baskets[at].customer,
-            trace.baskets[at].country,
-            trace.baskets[at].lines,
-        )
-        for at in range(len(trace.baskets))
-    ]
+    orders = [(one.invoice, one.customer, one.country, one.lines) for one in trace.baskets]
     return orders, trace.credit_notes, trace.skipped
 
 
@@ -91,7 +84,7 @@ def save(tmp_path, content, name="orders.csv"):
 def expected(tmp_path):
     orders = found(save(tmp_path, text(), "as_published.csv"))
     assert [order[0] for order in orders[0]] == ["700001", "700004"]
-    assert orders[0][0][3] == [("10002", 48, 85), ("21791A", 24, 125_025)]
+    assert orders[0][0][3] == [Line("10002", 48, 85), Line("21791A", 24, 125_025)]
     assert orders[2] == {Skipped.NO_CUSTOMER: 1, Skipped.CREDIT_NOTE: 1}
     return orders
 
