@@ -25,7 +25,7 @@ from rich.table import Table
 from benchmarks import orders
 from benchmarks.run_plan import Plan
 from benchmarks.stores import FLOW_SHOP, SHOP, BaselineStores
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention
 from raytx.loadgen.workloads.workload import Workload
@@ -68,10 +68,6 @@ class Stages:
             {(saga.name, saga.version): saga for saga in stores.app.sagas}, open_max=OPEN_MAX
         )
         self._core.take_partitions(stores.epochs, [], stores.now_ms())
-        self._runners = {
-            service.name: BatchRunner(service.name, service.bound, stores.services[service.name])  # type: ignore[attr-defined]
-            for service in stores.app.services
-        }
         self._lazy: list[Record] = []
 
     def place(self, inputs: Sequence[dict[str, Any]]) -> None:
@@ -128,7 +124,7 @@ class Stages:
         works = [
             Work(command, "shard-0") for command in _decode(payload, type=CommandBatch).commands
         ]
-        outcomes = self._runners[service].run(works, Retention(), self._stores.now_ms())
+        outcomes = self._stores.runners[service].run(works, Retention(), self._stores.now_ms())
         return encode(
             ReplyBatch(SCHEMA_VERSION, [one.reply for one in outcomes if one.reply is not None])
         )
@@ -218,11 +214,8 @@ def main(
     found = measure(count, group, FLOW_SHOP if flow else SHOP)
     alone = found.pop(MODELS)
     table = Table("stage", "CPU us per order", box=None)
-    for stage, cpu_us in (
-        *sorted(found.items()),
-        ("all", sum(found.values())),
-        ("models and handlers alone", alone),
-    ):
+    totals = {"all": sum(found.values()), "models and handlers alone": alone}
+    for stage, cpu_us in (*sorted(found.items()), *totals.items()):
         table.add_row(stage, f"{cpu_us:.1f}")
     Console().print(table)
 

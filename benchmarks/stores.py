@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Self
 
@@ -53,21 +53,21 @@ class BaselineStores:
             directory.create_stores(self.app.by_service)
             self.log = LogStore(directory.open_log(RUN), RUN, retention_ms, clock=now_ms)
             undo.callback(self.log.close)
-            self.services: dict[str, Store] = {}
-            for service in self.app.services:
-                store = self.services[service.name] = Store(
-                    directory.open_service(service.name, RUN)
-                )
-                undo.callback(store.close)
+            self.services = {
+                name: undo.enter_context(closing(Store(directory.open_service(name, RUN))))
+                for name in self.app.by_service
+            }
             self._closing = undo.pop_all()
+        services: Any = self.app.by_service
+        self.runners = {
+            name: BatchRunner(name, services[name].bound, store)
+            for name, store in self.services.items()
+        }
         self._incarnation = f"direct-{os.getpid()}-{time.time_ns()}"
         self._sequence = self._counter = 0
-        taken = self.log.take(
-            TakeRequest(
-                SCHEMA_VERSION, SHARD, self._incarnation, list(range(PARTITIONS)), os.getpid(), RUN
-            ),
-            now_ms(),
-        )
+        partitions = list(range(PARTITIONS))
+        take = TakeRequest(SCHEMA_VERSION, SHARD, self._incarnation, partitions, os.getpid(), RUN)
+        taken = self.log.take(take, now_ms())
         assert not taken.open, "a history can only be written where nothing is open"
         self.epochs = dict(enumerate(taken.epochs))
 
@@ -100,16 +100,8 @@ class BaselineStores:
     def append(self, records: Sequence[Record]) -> list[AppendResult]:
         """Append records to the log; they are durable when this returns."""
         self._sequence += 1
-        request = AppendRequest(
-            SCHEMA_VERSION,
-            SHARD,
-            self._incarnation,
-            self._sequence,
-            [
-                EpochRecord(self.epochs[int(record.transaction[12:14], 16)], record)
-                for record in records
-            ],
-        )
+        fenced = [EpochRecord(self.epochs[int(one.transaction[12:14], 16)], one) for one in records]
+        request = AppendRequest(SCHEMA_VERSION, SHARD, self._incarnation, self._sequence, fenced)
         (reply,) = self.log.append([request], self.now_ms())
         assert all(one.status is AppendStatus.STORED for one in reply.results), reply.results[:1]
         return reply.results
@@ -135,8 +127,6 @@ class BaselineStores:
         self.append([Ended(begun.transaction, self.now_ms())])
 
     def _handle(self, name: str, command: Command, expected: Status) -> None:
-        service: Any = self.app.by_service[name]
-        runner = BatchRunner(name, service.bound, self.services[name])
-        (outcome,) = runner.run([Work(command, "")], Retention(), self.now_ms())
+        (outcome,) = self.runners[name].run([Work(command, "")], Retention(), self.now_ms())
         assert outcome.reply is not None
         assert outcome.reply.status is expected, outcome.reply

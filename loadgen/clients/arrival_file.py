@@ -6,11 +6,10 @@ import re
 import shlex
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from itertools import dropwhile, pairwise, takewhile
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers, is_number
 from raytx.loadgen.tables.table import (
@@ -30,8 +29,7 @@ from raytx.loadgen.tables.times import Times, TimeUnit, day_of, is_clock, is_dat
 _HEADER_ROWS_MAX = 50
 
 
-@dataclass(frozen=True, slots=True)
-class Recorded:
+class Recorded(NamedTuple):
     """The rows of a file: their times from the first, and the arrivals until the next one.
 
     With `single`, each row is one arrival at exactly its time. `notes` are assumptions that the
@@ -45,17 +43,31 @@ class Recorded:
 
 
 class _UnfitError(Exception):
-    """The table has no arrivals when it is read with this separator, or from this sheet."""
+    """The table has no arrivals when it is read with this separator, or from this sheet.
+
+    The error of the likeliest table is shown: one with a header of several columns, or else the
+    one with most cells in its first row.
+    """
+
+    def __init__(self, message: str, header_width: int = 0) -> None:
+        super().__init__(message)
+        self.header_width = header_width
 
 
-@dataclass(frozen=True, slots=True)
-class _Layout:
-    """A table, the line above its first value, its number of columns, and those that are read."""
+class _Layout(NamedTuple):
+    """A table, the line above its first value, its number of columns, and those that are read.
+
+    `time` has the position of the time, or those of the day and the time of day. `time_name` is the
+    header of the first, if there is one. `count_at` is -1 if each row is one arrival.
+    """
 
     table: Table
-    line: int
-    width: int
-    columns: ArrivalColumns
+    line: int = 0
+    width: int = 1
+    time: Sequence[int] = (0,)
+    time_name: str = ""
+    count_at: int = -1
+    notes: Sequence[str] = ()
 
 
 def read_recorded(path: Path, form: TableFormat) -> Recorded:
@@ -72,20 +84,19 @@ def read_recorded(path: Path, form: TableFormat) -> Recorded:
 
 
 def _read(layout: _Layout, form: TableFormat) -> Recorded:
-    table, line, columns = layout.table, layout.line, layout.columns
-    time, count = columns.time, columns.count
+    table, line, width, time, time_name, count, notes = layout
     numbers = table.numbers(form)
     for at in (*time, count):
-        numbers.learn(
-            (row.cells[at] for row in table.head if row.line > line and 0 <= at < len(row.cells)),
-            whole=at == count,
-        )
-    times = Times(numbers, form.date_order, form.time_unit or columns.unit)
+        rows = (row for row in table.head if row.line > line and 0 <= at < len(row.cells))
+        numbers.learn((row.cells[at] for row in rows), whole=at == count)
+    named = _UNIT.search(time_name)
+    unit = form.time_unit or (TimeUnit(named[1].lower()) if named else None)
+    times = Times(numbers, form.date_order, unit)
     counts = array("q")
     for row in table.rows():
         if row.line > line and not is_empty(row):
             try:
-                _check_width(row, layout.width, max(*time, count))
+                _check_width(row, width, max(*time, count))
                 times.add(_time(row, time))
                 counts.append(_count(numbers, row.cells[count]) if count >= 0 else 1)
             except (ValueError, OverflowError) as error:
@@ -93,9 +104,9 @@ def _read(layout: _Layout, form: TableFormat) -> Recorded:
     try:
         starts_ns = times.offsets_ns()
     except ValueError as error:
-        where = f"column {columns.time_name!r}: " if columns.time_name else ""
+        where = f"column {time_name!r}: " if time_name else ""
         raise TableError(f"{where}{error}") from None
-    notes = [f"--arrivals: {note}" for note in (*columns.notes, *times.notes)]
+    notes = [f"--arrivals: {note}" for note in (*notes, *times.notes)]
     return Recorded(starts_ns, counts, count < 0, notes)
 
 
@@ -131,26 +142,19 @@ def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
     for table in tables:
         try:
             found.append(_find(table, form))
-        except NoSuchColumnError as error:
-            # Split by another separator, `09:00:00,12` is one column with a fraction of a second
-            unfit.append((error.width > 1, error.width, str(error)))
         except _UnfitError as error:
-            unfit.append((False, len(table.head[0].cells), str(error)))
+            # Split by another separator, `09:00:00,12` is one column with a fraction of a second
+            width = error.header_width or len(table.head[0].cells)
+            unfit.append((error.header_width > 1, width, str(error)))
     if not found:
-        # The likeliest separator gives a header, or else splits the first row into most cells
         raise TableError(max(unfit, key=lambda problem: problem[:2])[2])
     widest = max(layout.width for layout in found)
     best = [layout for layout in found if layout.width == widest]
+    names = [layout.table.name for layout in best]
     if len(best) > 1 and best[0].table.separator is None:
-        raise TableError(
-            f"there are times in {' and '.join(each.table.name for each in best)}: "
-            "choose one by --sheet"
-        )
+        raise TableError(f"there are times in {' and '.join(names)}: choose one by --sheet")
     if len(best) > 1 and widest > 1:
-        raise TableError(
-            f"it can be read as {' or '.join(each.table.name for each in best)}: "
-            "write its cells in quotes"
-        )
+        raise TableError(f"it can be read as {' or '.join(names)}: write its cells in quotes")
     return best[0]
 
 
@@ -163,17 +167,12 @@ def _find(table: Table, form: TableFormat) -> _Layout:
                 "it has no header: put a line such as time,requests above "
                 f"{','.join(first.cells)[:80]!r}, or remove that line if it is a title"
             )
-        return _Layout(table, 0, 1, ArrivalColumns())
+        return _Layout(table)
     names = header.cells
-    body = list(
-        dropwhile(
-            _has_no_value, (row for row in table.head if row.line > header.line and not row.problem)
-        )
-    )
-    if not body:
-        raise _UnfitError(
-            f"row {table.head[-1].line}: {table.head[-1].problem or 'it has no time in it'}"
-        )
+    below = (row for row in table.head if row.line > header.line and not row.problem)
+    if not (body := list(dropwhile(_has_no_value, below))):
+        last = table.head[-1]
+        raise _UnfitError(f"row {last.line}: {last.problem or 'it has no time in it'}")
     if len(body[0].cells) == len(names) + 1 and table.separator != "," and counts_up(body):
         # R writes no name above its row numbers
         names = ["", *names]
@@ -182,7 +181,7 @@ def _find(table: Table, form: TableFormat) -> _Layout:
             f"row {body[0].line}: it has {len(body[0].cells)} cells, the header has {len(names)}: "
             "if there are commas in its numbers, separate the cells by semicolons"
         )
-    return _Layout(table, header.line, len(names), choose_columns(table, names, body, form))
+    return _choose_columns(table, header.line, names, body, form)
 
 
 def _find_header(head: Sequence[Row]) -> Row | None:
@@ -246,16 +245,9 @@ def _is_value(cell: str) -> bool:
 TIME, COUNT = "time", "count"
 # Names of a column that counts the arrivals until the next row; the first ones even if it is empty
 _SURE_COUNTS: Final = frozenset({"count", "requests", "arrivals"})
-COUNTS: Final = _SURE_COUNTS | {
-    "counts",
-    "orders",
-    "transactions",
-    "events",
-    "calls",
-    "hits",
-    "invocations",
-    "visits",
-}
+COUNTS: Final = _SURE_COUNTS.union(
+    {"counts", "orders", "transactions", "events", "calls", "hits", "invocations", "visits"}
+)
 TIMES: Final = frozenset(
     {"time", "times", "timestamp", "ts", "t", "second", "seconds", "at", "date", "datetime"}
 )
@@ -265,29 +257,6 @@ _INDEX_ENDINGS: Final = frozenset({"id", "no", "nr", "x"})
 _LONG_UNITS: Final = frozenset({"min", "minute", "hour", "day"})
 _UNIT = re.compile(r"(?:^|[\W_])(ms|us|ns)\W*$", re.IGNORECASE)
 _BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])")
-
-
-class NoSuchColumnError(TableError):
-    """A table of `width` columns lacks the one that `--column` names."""
-
-    def __init__(self, message: str, width: int) -> None:
-        super().__init__(message)
-        self.width = width
-
-
-@dataclass(frozen=True, slots=True)
-class ArrivalColumns:
-    """The positions of the time (or of the day and the time of day) and of the count.
-
-    `count` is -1 if each row is one arrival. `unit` comes from `time_name`, the header of the first
-    time column, if there is one. `notes` are guesses that the user may want to correct.
-    """
-
-    time: Sequence[int] = (0,)
-    count: int = -1
-    unit: TimeUnit | None = None
-    notes: Sequence[str] = ()
-    time_name: str = ""
 
 
 class _Column:
@@ -331,15 +300,10 @@ class _Column:
         return self.rises if self.has_days_only else self.is_dated or self.never_falls
 
 
-def choose_columns(
-    table: Table, header: Sequence[str], body: Sequence[Row], form: TableFormat
-) -> ArrivalColumns:
-    """Choose by `--column`, or else by the header and the first rows.
-
-    Raises:
-        NoSuchColumnError: there is no column of the given name.
-        TableError: the choice is ambiguous.
-    """
+def _choose_columns(
+    table: Table, line: int, header: Sequence[str], body: Sequence[Row], form: TableFormat
+) -> _Layout:
+    """Choose by `--column`, or else by the header and the first rows."""
     columns = [_Column(at, name, body, table.numbers(form)) for at, name in enumerate(header)]
     is_guessed = TIME not in form.columns
     if is_guessed:
@@ -353,22 +317,13 @@ def choose_columns(
     if is_guessed:
         notes += _other_times(times[-1], others, first_counts_rows=counts_up(body))
         notes += _coarse_times(times[-1], is_counted=count is not None)
-    if (
-        not times[0].is_dated
-        and times[0].plain.removesuffix("s") in _LONG_UNITS
-        and not form.time_unit
-    ):
-        notes.append(f"{times[0].name!r} is read as seconds: --duration sets how long it plays")
+    first = times[0]
+    if not first.is_dated and first.plain.removesuffix("s") in _LONG_UNITS and not form.time_unit:
+        notes.append(f"{first.name!r} is read as seconds: --duration sets how long it plays")
     if count is None:
         notes += _other_counts(others)
-    unit = _UNIT.search(times[0].name)
-    return ArrivalColumns(
-        [one.at for one in times],
-        -1 if count is None else count.at,
-        TimeUnit(unit[1].lower()) if unit else None,
-        notes,
-        times[0].name,
-    )
+    time_at, count_at = [one.at for one in times], -1 if count is None else count.at
+    return _Layout(table, line, len(header), time_at, first.name, count_at, notes)
 
 
 def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> list[_Column]:
@@ -487,7 +442,7 @@ def _named(columns: Sequence[_Column], role: str, form: TableFormat) -> _Column:
     for one in columns:
         if one.plain == plain_name(name):
             return one
-    raise NoSuchColumnError(
+    raise _UnfitError(
         f"--column {role}={name}: there is no such column, but {_listed(columns)}", len(columns)
     )
 

@@ -10,10 +10,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from raytx.loadgen.clients.arrival_file import read_recorded
+from raytx.loadgen.clients.arrival_file import Recorded, read_recorded
 from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
 from raytx.loadgen.tables.times import NS
-from raytx.orchestrator.errors import DefiniteError, invalid_input
+from raytx.orchestrator.errors import invalid_input
 
 RATE_MAX: Final = 1_000_000
 # Limit of every duration
@@ -130,38 +130,34 @@ def read_arrivals(
         DefiniteError: E_INVALID_INPUT, naming the file and the row.
     """
     try:
-        found = read_recorded(path, form or TableFormat())
+        return _played(read_recorded(path, form or TableFormat()), rate_per_s, duration_s, seed)
     except (TableError, *READ_ERRORS) as error:
-        raise _invalid(path, str(error)) from None
-    starts_ns, counts, single = found.starts_ns, found.counts, found.single
+        raise invalid_input(f"--arrivals: {path}: {error}") from None
+
+
+def _played(
+    found: Recorded, rate_per_s: float | None, duration_s: float | None, seed: int
+) -> ArrivalTrace:
+    starts_ns, counts, single, notes = found
     if len(starts_ns) < 2:  # noqa: PLR2004 - a span needs two
-        raise _invalid(path, "it needs two rows or more")
+        raise TableError("it needs two rows or more")
     span_ns = starts_ns[-1] + (0 if single else starts_ns[-1] - starts_ns[-2])
     if span_ns <= 0:
-        raise _invalid(path, "all its arrivals are at one time")
-    played_s = span_ns / NS if duration_s is None else duration_s
+        raise TableError("all its arrivals are at one time")
     if not any(counts):
-        raise _invalid(path, "it has no arrivals")
-    times = 1.0 if rate_per_s is None else rate_per_s * played_s / sum(counts)
-    trace = ArrivalTrace(
-        starts_ns, counts, single, span_ns, played_s, times, seed, notes=found.notes
-    )
+        raise TableError("it has no arrivals")
+    played_s = span_ns / NS if duration_s is None else duration_s
     if not 0 < played_s <= SECONDS_MAX:
         spans = f"it spans {span_ns / NS:,.0f} s"
-        raise _invalid(path, f"{spans}: give a --duration above 0, at most {SECONDS_MAX:,} s")
+        raise TableError(f"{spans}: give a --duration above 0, at most {SECONDS_MAX:,} s")
+    times = 1.0 if rate_per_s is None else rate_per_s * played_s / sum(counts)
+    trace = ArrivalTrace(starts_ns, counts, single, span_ns, played_s, times, seed, notes=notes)
     if rate_per_s is None and trace.rate_per_s > RATE_MAX:
-        raise _invalid(
-            path,
-            f"it has {trace.rate_per_s:,.0f} arrivals a second: give a --rate up to {RATE_MAX:,}",
-        )
+        has = f"it has {trace.rate_per_s:,.0f} arrivals a second"
+        raise TableError(f"{has}: give a --rate up to {RATE_MAX:,}")
     # Apply the limits of generated arrivals
     Arrivals(trace.rate_per_s, played_s)
     if trace.expected > ARRIVALS_MAX:
-        raise _invalid(
-            path, f"{trace.expected:,} arrivals are more than {ARRIVALS_MAX:,}: lower --rate"
-        )
+        too_many = f"{trace.expected:,} arrivals are more than {ARRIVALS_MAX:,}"
+        raise TableError(f"{too_many}: lower --rate")
     return trace
-
-
-def _invalid(path: Path, why: str) -> DefiniteError:
-    return invalid_input(f"--arrivals: {path}: {why}")

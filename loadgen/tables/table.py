@@ -127,13 +127,11 @@ READ_ERRORS: Final = (
 
 _XZ, _ZIP, _OLE = b"\xfd7zXZ\x00", b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
 # UTF-32 first: its byte-order mark starts like that of UTF-16
-_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_MARKS: Final = {
+    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "utf-8-sig": (codecs.BOM_UTF8,),
+    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
 _HEAD = 200
 
 
@@ -157,9 +155,7 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
             head = file.peek(len(_XZ))
             if head.startswith(_ZIP) and not file.seekable():
                 file = opened.enter_context(io.BufferedReader(io.BytesIO(file.read())))
-            unpack = next(
-                (unpack for magic, unpack in _PACKED.items() if head.startswith(magic)), None
-            )
+            unpack = next((one for magic, one in _PACKED.items() if head.startswith(magic)), None)
             inner = _only_member(file, opened) if head.startswith(_ZIP) else unpack and unpack(file)
             if inner is None:
                 break
@@ -173,7 +169,7 @@ def as_text(file: io.BufferedReader, encoding: str | None) -> io.TextIOWrapper:
     Invalid bytes become lone surrogates, since only the cells that are used have to be valid.
     """
     head = file.peek(_HEAD)[:_HEAD]
-    marked = next((name for mark, name in _MARKS if head.startswith(mark)), None)
+    marked = next((name for name, marks in _MARKS.items() if head.startswith(marks)), None)
     name = marked or encoding or _unmarked(head)
     try:
         wide = codecs.lookup(name).name.startswith(("utf-16", "utf-32"))
@@ -275,10 +271,7 @@ def open_tables(path: Path, form: TableFormat) -> Iterator[Sequence[Table]]:
     """
     with open_table_file(path) as (file, is_workbook):
         if is_workbook:
-            yield [
-                Table(f"sheet {name!r}", _filled(rows()), rows)
-                for name, rows in read_sheets(file.read(), form.sheet)
-            ]
+            yield _sheets(file.read(), form.sheet)
         else:
             with as_text(file, form.encoding) as text:
                 yield _texts(text)
@@ -349,8 +342,8 @@ def _filled(rows: Iterator[Row]) -> list[Row]:
     return [row for row in islice(rows, HEAD_LINES) if not is_empty(row)]
 
 
-def read_sheets(data: bytes, wanted: str | None) -> list[tuple[str, Callable[[], Iterator[Row]]]]:
-    """Return the names and rows of a workbook's sheets (xlsx, xlsb, xls, ods), or of one."""
+def _sheets(data: bytes, wanted: str | None) -> list[Table]:
+    """Return the sheets of a workbook (xlsx, xlsb, xls, ods), or the wanted one."""
     # Imported only for workbooks, since most tables are text
     from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum  # noqa: PLC0415
 
@@ -361,13 +354,13 @@ def read_sheets(data: bytes, wanted: str | None) -> list[tuple[str, Callable[[],
         ]
         if wanted is not None and wanted not in names:
             raise TableError(f"--sheet: there is no {wanted!r}, but {', '.join(map(repr, names))}")
-        return [
-            (name, partial(_rows, book.get_sheet_by_name(name)))
-            for name in names
-            if wanted in {None, name}
-        ]
+        sheets = {name: book.get_sheet_by_name(name) for name in names if wanted in {None, name}}
     except CalamineError as error:
         raise TableError(f"it is a workbook that cannot be read: {error}") from None
+    return [
+        Table(f"sheet {name!r}", _filled(_rows(sheet)), partial(_rows, sheet))
+        for name, sheet in sheets.items()
+    ]
 
 
 def _rows(sheet: CalamineSheet) -> Iterator[Row]:
