@@ -4,10 +4,10 @@ import atexit
 import operator
 import os
 import time
-import uuid
 import weakref
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
 
@@ -40,7 +40,6 @@ from raytx.orchestrator.errors import (
     ErrorCode,
     IndefiniteError,
     OverloadedError,
-    RaytxError,
     config_error,
     invalid_input,
 )
@@ -54,6 +53,8 @@ WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_DEFAULT = 30.0
 QUERY_S_MAX = 24 * 60 * 60
 SNAPSHOT_QUERIES_MAX = 10_000
+# Of a generated idempotency key
+_KEY_BYTES = 16
 
 InputT = TypeVar("InputT", bound=BaseModel)
 BodyT = TypeVar("BodyT", bound=BaseModel)
@@ -94,9 +95,11 @@ class Client:
 
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
-        self._current_traceparent = (
-            _current_traceparent_reader() if deployment.settings.tracing else None
-        )
+        self._current_traceparent: Callable[[], str] | None = None
+        if deployment.settings.tracing:
+            from raytx.orchestrator.telemetry.tracer import current_traceparent  # noqa: PLC0415 - an extra
+
+            self._current_traceparent = current_traceparent
         self._used: dict[str, _Used] = {}
         self._connection: Connection | InheritedConnection = open_connection(deployment)
         _CLIENTS.add(self)
@@ -171,30 +174,14 @@ class Client:
                 sent.
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
-        name: Any = saga.name if isinstance(saga, Saga) else saga
-        used = self._used.get(name) if isinstance(name, str) else None
-        if used is None or used.shapes is not self.deployment.input_shapes:
-            used = self._look_up(name)
-        key = uuid.uuid4().hex if key is None else _checked_key(key)
-        if deadline_ms is not None:
-            deadline_ms = in_ms(deadline_ms)
-            check_deadline(deadline_ms or -1)
-        if type(wait_ms) is not int or wait_ms:
-            wait_ms = _checked_wait(wait_ms)
+        used = self._deployed(saga)
+        key = os.urandom(_KEY_BYTES).hex() if key is None else _checked_key(key)
+        deadline = 0 if deadline_ms is None else _checked_deadline(deadline_ms)
+        wait = 0 if type(wait_ms) is int and not wait_ms else _checked_wait(wait_ms)
         untraced = traceparent is None and self._current_traceparent is None
         trace = "" if untraced else self._place_in_trace(traceparent)
-        # Before the input is encoded, since a refusal must cost next to nothing
-        refusal = self._connection.refusal(key, name)
-        if refusal is not None and not (wait_ms and isinstance(refusal, OverloadedError)):
-            return self._refused(key, refusal)
-        payload = used.encode(data)
-        return self._connection.request(
-            key,
-            lambda number: SubmitRequest(number, key, name, payload, deadline_ms or 0, trace),
-            self.cancel_handle,
-            wait_ms=wait_ms,
-            value_type=saga.value_type if isinstance(saga, Flow) else Any,
-        )
+        value_type = saga.value_type if isinstance(saga, Flow) else Any
+        return self._begin(used, data, key, deadline, trace, wait, value_type)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask for the outcome of an earlier transaction, by key or by id.
@@ -202,10 +189,7 @@ class Client:
         Raises:
             DefiniteError: E_INVALID_KEY, E_INVALID_INPUT here; E_UNKNOWN from the handle.
         """
-        key, transaction = _checked_identity(key, transaction)
-        return self._connection.request(
-            key, lambda number: LookupRequest(number, key, transaction), self.cancel_handle
-        )
+        return self._request(LookupRequest, key, transaction)
 
     def cancel(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask to abort a transaction; the first durable decision wins.
@@ -219,10 +203,7 @@ class Client:
             DefiniteError: E_INVALID_KEY, E_INVALID_INPUT here; E_UNKNOWN from the handle (by id
                 only).
         """
-        key, transaction = _checked_identity(key, transaction)
-        return self._connection.request(
-            key, lambda number: CancelRequest(number, key, transaction), self.cancel_handle
-        )
+        return self._request(CancelRequest, key, transaction)
 
     def signal(
         self,
@@ -291,8 +272,8 @@ class Client:
         restarts, the query is retried.
 
         Args:
-            service: its name.
-            name: of the query, without `query_`.
+            service: the name of the service.
+            name: the name of the query, without `query_`.
             request: a model or plain data that fits the query's request; nothing by default.
             timeout_s: how long to try, up to 24 h.
 
@@ -385,15 +366,20 @@ class Client:
 
     def cancel_handle(self, handle: Handle) -> Handle:
         """Cancel the transaction of a handle."""
-        key, transaction = _checked_identity(
-            handle.key or None, None if handle.key else handle.transaction
-        )
-        return self._connection.request(
-            key,
-            lambda number: CancelRequest(number, key, transaction),
-            self.cancel_handle,
-            value_type=handle._value_type,  # noqa: SLF001 - the commit may have come first
-        )
+        key, transaction = (handle.key, None) if handle.key else (None, handle.transaction)
+        value_type = handle._value_type  # noqa: SLF001 - the commit may have come first
+        return self._request(CancelRequest, key, transaction, value_type)
+
+    def _request(
+        self,
+        kind: type[LookupRequest | CancelRequest],
+        key: str | None,
+        transaction: str | None,
+        value_type: Any = Any,
+    ) -> Handle:
+        key, transaction = _checked_identity(key, transaction)
+        make = partial(kind, key=key, transaction=transaction)
+        return self._connection.request(key, make, self.cancel_handle, value_type=value_type)
 
     def _checked_query(self, service: str, name: str, request: Any = None) -> SnapshotQuery:
         services = self.deployment.record.services
@@ -404,37 +390,58 @@ class Client:
         return SnapshotQuery(service, name, _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX))
 
     def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
-        if (
-            not isinstance(label, str)
-            or not isinstance(query, tuple | list)
-            or len(query) not in (2, 3)
-        ):
+        is_query = isinstance(query, tuple | list) and len(query) in (2, 3)
+        if not isinstance(label, str) or not is_query:
             raise invalid_input(
                 f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a name for "
                 "(service, query) or (service, query, request)"
             )
         return self._checked_query(*query)
 
-    def _refused(self, key: str, refusal: RaytxError) -> Handle:
-        handle: Handle = Handle(key, 0, self.cancel_handle)
-        handle.settle(None, refusal)
-        return handle
-
-    def _look_up(self, name: str) -> _Used:
-        saga = self.deployment.app.saga(name)
-        shapes, before = self.deployment.current_input_shapes(), self._used.get(name)
+    def _deployed(self, saga: Any) -> _Used:
+        """Find a saga in the app; the result is cached until other code is deployed."""
+        name = saga.name if isinstance(saga, Saga) else saga
+        before = self._used.get(name) if isinstance(name, str) else None
+        if before is not None and before.shapes is self.deployment.input_shapes:
+            return before
+        found, shapes = self.deployment.app.saga(name), self.deployment.current_input_shapes()
         if before is not None and before.shapes == shapes:
             check = before.check
         else:
-            check = FieldCheck(saga, shapes.get(name, {})) or None
-        used = self._used[name] = _Used(saga, shapes, check)
+            check = FieldCheck(found, shapes.get(name, {})) or None
+        used = self._used[name] = _Used(found, shapes, check)
         return used
+
+    def _begin(  # noqa: PLR0917 - called for every order, and keywords are slower
+        self,
+        used: _Used,
+        data: Any,
+        key: str,
+        deadline: int,
+        trace: str,
+        wait: int,
+        value_type: Any,
+    ) -> Handle:
+        name = used.saga.name
+        # Before the input is encoded, since a refusal must cost next to nothing
+        refusal = self._connection.refusal(key, name)
+        if refusal is not None and not (wait and isinstance(refusal, OverloadedError)):
+            handle: Handle = Handle(key, 0, self.cancel_handle)
+            handle.settle(None, refusal)
+            return handle
+        payload = used.encode(data)
+        return self._connection.request(
+            key,
+            lambda number: SubmitRequest(number, key, name, payload, deadline, trace),
+            self.cancel_handle,
+            wait_ms=wait,
+            value_type=value_type,
+        )
 
     def _place_in_trace(self, traceparent: str | None) -> str:
         if traceparent is None:
             return self._current_traceparent() if self._current_traceparent is not None else ""
-        problem = problem_of(traceparent)
-        if problem is not None:
+        if problem := problem_of(traceparent):
             raise invalid_input(problem)
         return str(parse(traceparent))
 
@@ -525,10 +532,11 @@ atexit.register(_close_all)
 os.register_at_fork(after_in_child=_leave_all_to_parent)
 
 
-def _current_traceparent_reader() -> Callable[[], str]:
-    from raytx.orchestrator.telemetry.tracer import current_traceparent  # noqa: PLC0415 - needed with tracing only
-
-    return current_traceparent
+def _checked_deadline(deadline: int | timedelta) -> int:
+    deadline_ms = in_ms(deadline)
+    # On the wire, 0 means the saga's own deadline
+    check_deadline(deadline_ms or -1)
+    return deadline_ms
 
 
 def _checked_wait(wait: int | timedelta) -> int:
@@ -576,8 +584,7 @@ def _check_size(what: str, size: int, bytes_max: int) -> None:
 
 
 def _checked_key(key: str) -> str:
-    problem = check_key(key)
-    if problem is not None:
+    if problem := check_key(key):
         raise DefiniteError(ErrorCode.INVALID_KEY, problem)
     return key
 

@@ -154,7 +154,7 @@ class Connection:
         shards: int,
         port: Callable[[int], ActorPort],
         *,
-        service_port: Callable[[str], ActorPort] | None = None,
+        service_port: Callable[[str], ActorPort] = _no_queries,
         position_port: ActorPort | None = None,
         waiting_max: int = WAITING_MAX,
         release: Callable[[], Coroutine[Any, Any, bool]] | None = None,
@@ -191,12 +191,10 @@ class Connection:
         self._loop.set_exception_handler(self._uncaught)
         self._thread = threading.Thread(target=self._run, name="raytx-client", daemon=True)
         self._clients = [self._make_client(shard) for shard in range(shards)]
-        self.queries = QuerySender(self._loop, service_port or _no_queries)
+        self.queries = QuerySender(self._loop, service_port)
         self.follower = Follower(self._loop, self)
         self._snapshots = (
-            None
-            if position_port is None
-            else SnapshotReader(position_port, service_port or _no_queries)
+            None if position_port is None else SnapshotReader(position_port, service_port)
         )
         self._closing: set[asyncio.Task[None]] = set()
         if loop is None:
@@ -216,20 +214,15 @@ class Connection:
             return OverloadedError(
                 f"{sent} requests of this client are still unanswered", FULL_RETRY_MS
             )
-        if self._full_until_s:
-            shard = partition_of_key(key) % self._shards
-            left_s = self._full_until_s.get((shard, saga), 0.0) - self._now_s()
-            if left_s > 0:
-                return OverloadedError(
-                    f"shard {shard} has reported that it is full for {saga}", int(left_s * 1000) + 1
-                )
-        if self._down_until_s:
-            until_s, why = self._down_until_s.get(
-                (partition_of_key(key) % self._shards, saga), (0.0, "")
-            )
-            left_s = until_s - self._now_s()
-            if left_s > 0:
-                return RefusedForNowError(ErrorCode.UNAVAILABLE, why, int(left_s * 1000) + 1)
+        if not self._full_until_s and not self._down_until_s:
+            return None
+        shard, now_s = partition_of_key(key) % self._shards, self._now_s()
+        if (left_s := self._full_until_s.get((shard, saga), 0.0) - now_s) > 0:
+            why = f"shard {shard} has reported that it is full for {saga}"
+            return OverloadedError(why, int(left_s * 1000) + 1)
+        until_s, why = self._down_until_s.get((shard, saga), (0.0, ""))
+        if until_s > now_s:
+            return RefusedForNowError(ErrorCode.UNAVAILABLE, why, int((until_s - now_s) * 1000) + 1)
         return None
 
     def request(
@@ -460,9 +453,12 @@ class Connection:
 
     def _rejected(self, shard: int, message: OutcomeMessage) -> None:
         if message.retry_after_ms:
-            self._note_refusal(
-                shard, getattr(self._requests.get(message.number), "saga", ""), message
-            )
+            slot = shard, getattr(self._requests.get(message.number), "saga", "")
+            until_s = self._now_s() + message.retry_after_ms / 1000
+            if message.code == ErrorCode.OVERLOADED:
+                self._full_until_s[slot] = until_s
+            elif message.code == ErrorCode.UNAVAILABLE:
+                self._down_until_s[slot] = (until_s, message.message)
             may_wait = message.code == ErrorCode.OVERLOADED and message.number in self._admission
             if may_wait and self._admission.put_back(message.number, self._now_s()):
                 return
@@ -507,13 +503,6 @@ class Connection:
         self._clients[shard].forget(number)
         self._rejected(shard, msgspec.structs.replace(message, status=_REJECTED))
         return True
-
-    def _note_refusal(self, shard: int, saga: str, message: OutcomeMessage) -> None:
-        until_s = self._now_s() + message.retry_after_ms / 1000
-        if message.code == ErrorCode.OVERLOADED:
-            self._full_until_s[shard, saga] = until_s
-        elif message.code == ErrorCode.UNAVAILABLE:
-            self._down_until_s[shard, saga] = (until_s, message.message)
 
     def forget(self, number: int) -> None:
         self._drop(number)

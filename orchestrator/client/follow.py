@@ -23,6 +23,7 @@ from raytx.orchestrator.client.handle import (
     Waiting,
     error_of,
     from_message,
+    resolve,
     waiting_of,
 )
 from raytx.orchestrator.core.ids import fingerprint_of
@@ -171,19 +172,19 @@ class Follower:
         self._poll_on_demand(handle, goal)
 
     def receive(self, message: OutcomeMessage) -> None:
-        _resolve(self.questions[message.number], message)
+        resolve(self.questions[message.number], message)
 
     def notify(self, number: int) -> None:
         """A handle's request was answered or abandoned."""
         for future in self.watchers.get(number, ()):
-            _resolve(future)
+            resolve(future)
 
     def hurry(self, transaction: str) -> None:
         """Poll now, since this client has learned that the transaction has moved on."""
         if (poll := self.polls.get(transaction)) is not None:
             poll.is_hurried = True
             if poll.pause is not None:
-                _resolve(poll.pause)
+                resolve(poll.pause)
 
     def fail(self, text: str) -> None:
         with self._lock:
@@ -368,7 +369,7 @@ class Follower:
     ) -> None:
         """Wait for a future, which gets None once the request `unless` is answered."""
         if unless and self._shards.unanswered(unless) is None:
-            _resolve(future)
+            resolve(future)
         if future.done():
             return
         if unless:
@@ -409,11 +410,6 @@ def _until_accepted(request: Request, number: int) -> LookupRequest:
         return LookupRequest(number, request.key, "", fingerprint, Until.ACCEPTED)
     key = "" if isinstance(request, ActRequest) else request.key
     return LookupRequest(number, key, request.transaction, until=Until.ACCEPTED)
-
-
-def _resolve(future: asyncio.Future[Any], result: Any = None) -> None:
-    if not future.done():
-        future.set_result(result)
 
 
 def _abandoned() -> IndefiniteError:

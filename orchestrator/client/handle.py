@@ -41,11 +41,10 @@ _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
 
 
 class OutcomeKind(StrEnum):
-    """How a transaction ended."""
+    """How a transaction ended; only an operator action gets OPEN: the transaction continues."""
 
     COMMITTED = "COMMITTED"
     ABORTED = "ABORTED"
-    # For operators only: the action is done, and the transaction continues
     OPEN = "OPEN"
 
 
@@ -57,8 +56,11 @@ class Outcome(Generic[ValueT]):
         transaction: the id.
         key: the caller's idempotency key, empty if the caller asked by id.
         status: COMMITTED or ABORTED.
-        code, message: why it aborted: a stable code and a text for a person.
-        service, step, attempts: where it aborted, if a step was the reason.
+        code: why it aborted, as a stable code.
+        message: why it aborted, as text for a person.
+        service: the service whose step caused the abort, if one did.
+        step: the name of that step.
+        attempts: how often that step was tried.
         results_missing: whether the result of a committed step is unavailable, because the step is
             parked, its service was removed, or the retention period is over.
         applied: whether every service has applied the decision, so that later queries, transactions
@@ -328,7 +330,8 @@ class Handle(Pending[Outcome[ValueT]]):
         progress: Progress | None = None,
         value_type: Any = Any,
     ) -> None:
-        super().__init__()
+        # Faster than `super()`, and every order has a handle
+        Pending.__init__(self)
         self.key, self.number = key, number
         self._cancel, self._progress, self._value_type = cancel, progress, value_type
         self._id: str | None = None
@@ -374,7 +377,9 @@ class Handle(Pending[Outcome[ValueT]]):
             refused, it raises the same error as `outcome`.
         """
         if self.transaction is not None:
-            return _answered(self.transaction)
+            known: AnswerHandle[str] = AnswerHandle()
+            known.settle(self.transaction, None)
+            return known
         if self._progress is None or self._done:
             return self._then(lambda answer, outcome: answer.settle(outcome.transaction, None))
         return self._progress.accepted(self)
@@ -447,12 +452,6 @@ os.register_at_fork(
 )
 
 
-def _answered(value: T) -> AnswerHandle[T]:
-    answer: AnswerHandle[T] = AnswerHandle()
-    answer.settle(value, None)
-    return answer
-
-
 def _read_value(annotation: Any, plain: Any) -> Any:
     if annotation is Any:
         return plain
@@ -464,12 +463,12 @@ def _read_value(annotation: Any, plain: Any) -> Any:
 def _wake_on(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:
     # The event loop that waited may be closed
     with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(_wake, future)
+        loop.call_soon_threadsafe(resolve, future)
 
 
-def _wake(future: asyncio.Future[None]) -> None:
+def resolve(future: asyncio.Future[Any], result: Any = None) -> None:
     if not future.done():
-        future.set_result(None)
+        future.set_result(result)
 
 
 _KINDS = {

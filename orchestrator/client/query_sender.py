@@ -145,7 +145,7 @@ class QuerySender:
                 timer.cancel()
             waiting = self._waiting.pop(reply.number, None)
             if waiting is not None:
-                waiting.handle.settle(*_from_reply(reply))
+                waiting.handle.settle(reply.answer, _error_of(reply) if reply.code else None)
         if again:
             self._clients[service].resend(again)
         else:
@@ -230,10 +230,13 @@ def _in_snapshot(label: str, reply: QueryReply) -> Any:
         return decode_plain(reply.answer)
     if reply.code not in CATALOGUE:
         return Refused(reply.code, reply.message)
-    message = f"query {clipped(label, ECHO_CHARS_MAX)!r}: {reply.message}"
+    raise _error_of(reply, f"query {clipped(label, ECHO_CHARS_MAX)!r}: ")
+
+
+def _error_of(reply: QueryReply, prefix: str = "") -> DefiniteError:
     if reply.code == ErrorCode.OVERLOADED:
-        raise OverloadedError(message, reply.retry_after_ms or RETRY_AFTER_MS)
-    raise DefiniteError(reply.code, message)
+        return OverloadedError(prefix + reply.message, reply.retry_after_ms or RETRY_AFTER_MS)
+    return DefiniteError(reply.code, prefix + reply.message)
 
 
 class _QueryChannel(Channel[QueryRequest, QueryReply]):
@@ -259,11 +262,3 @@ class _QueryChannel(Channel[QueryRequest, QueryReply]):
 
     def lost(self, error: IndefiniteError) -> None:
         self._sender._problems[self._service] = error.message
-
-
-def _from_reply(reply: QueryReply) -> tuple[bytes | None, RaytxError | None]:
-    if reply.code == ErrorCode.OVERLOADED:
-        return None, OverloadedError(reply.message, reply.retry_after_ms)
-    if reply.code:
-        return None, DefiniteError(reply.code, reply.message)
-    return reply.answer, None
