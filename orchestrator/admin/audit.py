@@ -102,18 +102,18 @@ class AuditReport(msgspec.Struct):
     )
     first_violation: Violation | None = None
     worst_violation: Violation | None = None
-    examples: list[Violation] = msgspec.field(default_factory=list)
+    examples: list[Violation] = []
     committed: int = 0
     aborted: int = 0
     open: int = 0
     parked: int = 0
-    parked_transactions: list[str] = msgspec.field(default_factory=list)
+    parked_transactions: list[str] = []
     asserted: int = 0
-    asserted_steps: list[AssertedStep] = msgspec.field(default_factory=list)
-    by_saga: dict[str, SagaCounts] = msgspec.field(default_factory=dict)
-    totals: dict[str, int] = msgspec.field(default_factory=dict)
-    left_out: list[str] = msgspec.field(default_factory=list)
-    losses: list[Loss] = msgspec.field(default_factory=list)
+    asserted_steps: list[AssertedStep] = []
+    by_saga: dict[str, SagaCounts] = {}
+    totals: dict[str, int] = {}
+    left_out: list[str] = []
+    losses: list[Loss] = []
     sleeping: int = 0
     locks: int = 0
     stale_locks: int = 0
@@ -309,30 +309,23 @@ class _Audit:
         report = self.report
         first = report.by_saga.get(self._first_saga, SagaCounts())
         report.committed, report.aborted = first.committed, first.aborted
-        if report.open:
-            report.left_out.append(
-                f"the holds and outcomes of {plural(report.open, 'open transaction')}"
-            )
-        if self._moved:
-            report.left_out.append(
-                f"{plural(self._moved, 'transaction')} that changed while the audit was starting"
-            )
-        for (saga, version), count in sorted(self._undefined.items()):
-            report.left_out.append(
-                f"missing rows of {plural(count, 'transaction')}: "
-                f"the app has no saga {saga!r} version {version}"
-            )
-        if report.stale_locks:
-            report.left_out.append(
-                f"{plural(report.stale_locks, 'lock row')} of transactions that ended recently; "
-                "a running deployment removes them within seconds"
-            )
-        if self._purged_rows:
-            report.left_out.append(
-                f"{self._purged_rows} rows older than the retention period, whose transactions the "
-                "log has purged"
-            )
+        report.left_out += self._left_out()
         return report
+
+    def _left_out(self) -> Iterator[str]:
+        if count := self.report.open:
+            yield f"the holds and outcomes of {plural(count, 'open transaction')}"
+        if self._moved:
+            yield f"{plural(self._moved, 'transaction')} that changed while the audit was starting"
+        for (saga, version), count in sorted(self._undefined.items()):
+            reason = f"the app has no saga {saga!r} version {version}"
+            yield f"missing rows of {plural(count, 'transaction')}: {reason}"
+        if count := self.report.stale_locks:
+            rows = f"{plural(count, 'lock row')} of transactions that ended recently"
+            yield f"{rows}; a running deployment removes them within seconds"
+        if self._purged_rows:
+            rows = f"{self._purged_rows} rows older than the retention period"
+            yield f"{rows}, whose transactions the log has purged"
 
     def _transactions(self) -> Iterator[tuple[TransactionSummary, StoredTransaction | None]]:
         """Yield every transaction, with its records unless the app has a fixed plan for it."""

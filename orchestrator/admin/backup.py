@@ -11,7 +11,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -75,7 +75,7 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
     full, and E_STORE_REFUSED if a database cannot be read; nothing is left of the backup then.
     """
     began_s = time.monotonic()
-    with draft_of(checked_target(place.path, target, "backup"), "backup") as draft:
+    with draft_of(place.path, target, "backup") as draft:
         copy = DataDirectory(draft)
         if isinstance(place, DataDirectory):
             taken_ms, copied = _copy_files(place, copy, progress)
@@ -83,7 +83,8 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
             taken_ms = time.time_ns() // 1_000_000
             with loaded(place, copy, lambda kind: progress(kind, 0, 0)):
                 copied = sum(path.stat().st_size for path in draft.glob("*/*.sqlite"))
-        counts = _counts(copy.log_path)
+        with closing(REAL_FILES.connect(copy.log_path, "rw")) as connection:
+            counts = counts_of(SqliteSql(connection))
         backup = Backup(
             source=place.data,
             taken_ms=taken_ms,
@@ -93,7 +94,8 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
             seconds=round(time.monotonic() - began_s, 2),
             left_out=list(left_out),
         )
-        _write_marker(draft / MARKER, backup)
+        with closing(REAL_FILES.open(draft / MARKER, create=True)) as file:
+            file.write(msgspec.json.format(msgspec.json.encode(backup), indent=2) + b"\n", 0)
     return backup
 
 
@@ -130,7 +132,7 @@ def _copy_files(
 def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
     """Take snapshots of all databases, and copy the code that was deployed at that moment."""
     while True:
-        manifest, record = _deployed(directory)
+        manifest, record = directory.manifest(), directory.record()
         if manifest is None:
             raise DefiniteError(
                 ErrorCode.DATA_DIR, f"{directory.path}: no deployment ever ran there"
@@ -141,7 +143,7 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         paths = [directory.log_path, *map(directory.service_path, manifest.services)]
         snapshots = take_snapshots(paths)
         taken_ms = time.time_ns() // 1_000_000
-        now_manifest, now_record = _deployed(directory)
+        now_manifest, now_record = directory.manifest(), directory.record()
         # Otherwise a service was added, or other code deployed, since the first look.
         if (now_manifest, now_record.code if now_record else "") == (manifest, code):
             snapshots.sort(key=lambda snapshot: snapshot.size)
@@ -149,10 +151,6 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
             return _Moment(taken_ms, manifest, now_record, snapshots)
         for snapshot in snapshots:
             snapshot.close()
-
-
-def _deployed(directory: DataDirectory) -> tuple[Manifest | None, DeploymentRecord | None]:
-    return directory.manifest(), directory.record()
 
 
 def _copy_databases(
@@ -195,22 +193,6 @@ def _check_room(directory: DataDirectory, draft: Path, needed: int) -> None:
             )
 
 
-def _counts(log_path: Path) -> dict[str, int]:
-    connection = REAL_FILES.connect(log_path, "rw")
-    try:
-        return counts_of(SqliteSql(connection))
-    finally:
-        connection.close()
-
-
-def _write_marker(path: Path, backup: Backup) -> None:
-    file = REAL_FILES.open(path, create=True)
-    try:
-        file.write(msgspec.json.format(msgspec.json.encode(backup), indent=2) + b"\n", 0)
-    finally:
-        file.close()
-
-
 class Copied(msgspec.Struct, frozen=True):
     """A complete copy, with the audits of the original and the copy, and the data left out."""
 
@@ -250,7 +232,10 @@ def copy_deployment(
         refuse_own_tables(app.services, "it cannot move into a directory: name a URL as TO")
     with ExitStack() as stack:
         stack.callback(source.lock().release)
-        draft = stack.enter_context(_draft(source, target))
+        # A database is filled in a transaction, and a directory is renamed when it is complete
+        draft = target
+        if not target.is_shared:
+            draft = DataDirectory(stack.enter_context(draft_of(source.path, target.path, "copy")))
         progress("auditing the original")
         before = _audited(source, app, "FROM")
         left_out = own_tables_of(app)
@@ -318,16 +303,6 @@ def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
     return pack_code(target.path, code)
 
 
-@contextmanager
-def _draft(source: Place, target: Place) -> Iterator[Place]:
-    """The location to fill: a database uses a transaction, and a directory is renamed when done."""
-    if target.is_shared:
-        yield target
-    else:
-        with draft_of(checked_target(source.path, target.path, "copy"), "copy") as path:
-            yield DataDirectory(path)
-
-
 def _audited(place: Place, app: App, which: str) -> AuditReport:
     report = audit(place.path, app)
     if report.first_violation is not None:
@@ -350,41 +325,37 @@ def _compare(source: Place, target: Place) -> None:
                 )
 
 
-def checked_target(source: Path, target: Path, what: str) -> Path:
-    """Return the target's real path, or refuse it; `what` is "backup" or "copy"."""
-    target = target.expanduser().resolve()
-    source = source.resolve()
-    if source in (target, *target.parents):
-        raise _refused(
-            what, target, f"it lies inside the data directory {source}: name another place"
-        )
-    if target.exists() and not target.is_dir():
-        raise _refused(what, target, "it is a file: name a new directory")
-    try:
-        if target.is_dir() and any(target.iterdir()):
-            raise _refused(what, target, "it is not empty: name a new directory")
-    except OSError as error:
-        raise _refused(what, target, f"it cannot be read ({error.strerror})") from None
-    if target.is_mount():
-        raise _refused(
-            what, target, "a file system is mounted there: name a new directory inside it"
-        )
-    if not target.parent.is_dir():
-        raise _refused(what, target, f"there is no directory {target.parent}: create it first")
-    if kind := unsafe_file_system(target):
-        raise _refused(
-            what,
-            target,
+def _problem_of(source: Path, target: Path, what: str) -> str:
+    """Say why a directory cannot be the target, or return ""."""
+    problem = ""
+    if target.is_relative_to(source):
+        problem = f"it lies inside the data directory {source}: name another place"
+    elif target.exists() and not target.is_dir():
+        problem = "it is a file: name a new directory"
+    elif target.is_dir() and any(target.iterdir()):
+        problem = "it is not empty: name a new directory"
+    elif target.is_mount():
+        problem = "a file system is mounted there: name a new directory inside it"
+    elif not target.parent.is_dir():
+        problem = f"there is no directory {target.parent}: create it first"
+    elif kind := unsafe_file_system(target):
+        problem = (
             f"it lies on {kind}, {danger_of(kind)}: name a directory on a disk of this machine, "
-            f"and copy the complete {what} from there",
+            f"and copy the complete {what} from there"
         )
-    return target
+    return problem
 
 
 @contextmanager
-def draft_of(target: Path, what: str) -> Iterator[Path]:
+def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
     """Create the directory that becomes the target after the block; else it is removed."""
-    draft = None
+    target, draft = target.expanduser().resolve(), None
+    try:
+        problem = _problem_of(source.resolve(), target, what)
+    except OSError as error:
+        problem = f"it cannot be read ({error.strerror})"
+    if problem:
+        raise _refused(what, target, problem)
     try:
         draft = Path(tempfile.mkdtemp(prefix=f"{target.name}{_UNFINISHED}", dir=target.parent))
         # Tells a backup that runs from one that was killed.

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.deployed import open_log
@@ -44,6 +45,9 @@ class Advice(NamedTuple):
     severity: Severity
     what: str
     do: str
+
+
+problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,16 +125,14 @@ def describe_loss(loss: Loss) -> Advice:
 def database_away(observed: Observed) -> Iterator[Advice]:
     waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
     if waiting:
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} "
             f"waiting for {waiting[0]['waiting_for']}",
             "start the server, promote its standby or free disk space (`raytx doctor`). "
             "Leave the deployment running: transactions continue automatically",
         )
     elif observed.unreadable:
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"the database is unavailable: {observed.unreadable}",
             "run `raytx doctor` to check the connection",
         )
@@ -147,16 +149,14 @@ def lost_commits(observed: Observed) -> Iterator[Advice]:
 def unreachable(observed: Observed) -> Iterator[Advice]:
     silent = _in_state(observed, "unreachable")
     if len(silent) == len(observed.actors) > 1:
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             "no actor answers",
             "the supervisor or Ray is down, or cannot be reached from here: check the network and "
             "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited",
         )
         return
     for actor in silent:
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"{actor['name']} does not answer",
             "a killed process is restarted within seconds; if this persists, read "
             f"logs/{_log_role(actor)}-*.jsonl, then `raytx down` and `raytx up`",
@@ -165,8 +165,7 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
 
 def refused(observed: Observed) -> Iterator[Advice]:
     for actor in _in_state(observed, "refused"):
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
             "restore the newest backup of the whole data directory, never a part of it, "
             "then `raytx up`",
@@ -175,20 +174,15 @@ def refused(observed: Observed) -> Iterator[Advice]:
 
 def full_disk(observed: Observed) -> Iterator[Advice]:
     for name in observed.without_reserve:
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"the disk of {name} is full: new transactions are refused ({ErrorCode.DISK_FULL})",
             "free disk space; open transactions finish using reserved space, and new ones are then "
             "accepted automatically",
         )
-    if (
-        not observed.without_reserve
-        and observed.free_bytes is not None
-        and observed.free_bytes < FREE_BYTES_MIN
-    ):
-        yield Advice(
-            Severity.WARN,
-            f"the disk of the data directory has only {observed.free_bytes >> 20} MiB left",
+    free_bytes = None if observed.without_reserve else observed.free_bytes
+    if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
+        yield warning(
+            f"the disk of the data directory has only {free_bytes >> 20} MiB left",
             "free disk space, or lower retention_ms",
         )
 
@@ -201,8 +195,7 @@ def breakers(observed: Observed) -> Iterator[Advice]:
                 reports_of[service].append(report)
     for service, reports in sorted(reports_of.items()):
         since_s = max((observed.now_ms - min(report["since_ms"] for report in reports)) // 1_000, 0)
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"{service} has been down for {since_s} s ({reports[0]['last_error']}): "
             f"transactions that need it are refused ({ErrorCode.UNAVAILABLE})",
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
@@ -211,11 +204,9 @@ def breakers(observed: Observed) -> Iterator[Advice]:
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:
-    count = observed.backlog.overdue
-    if count:
+    if count := observed.backlog.overdue:
         late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
-        yield Advice(
-            Severity.BAD,
+        yield problem(
             f"{plural(count, 'transaction')} still undecided {late}",
             "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
         )
@@ -231,22 +222,17 @@ def refusals(observed: Observed) -> Iterator[Advice]:
             counts[code] += count
             latest[code] = max(latest.get(code, (0, "")), (at_ms, message))
     for saga, why in sorted(overloaded.items()):
-        yield Advice(
-            Severity.WARN,
+        yield warning(
             f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
             _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
         )
     for code, (at_ms, message) in sorted(latest.items()):
         is_reported = code == ErrorCode.OVERLOADED and overloaded
-        if (
-            code in _REFUSAL_REMEDIES
-            and observed.now_ms - at_ms < REFUSAL_SHOWN_MS
-            and not is_reported
-        ):
-            yield Advice(
-                Severity.WARN,
+        age_ms = max(observed.now_ms - at_ms, 0)
+        if code in _REFUSAL_REMEDIES and age_ms < REFUSAL_SHOWN_MS and not is_reported:
+            yield warning(
                 f"{plural(counts[code], 'submit')} refused with {code} since the shards started, "
-                f"the last one {max(observed.now_ms - at_ms, 0) // 1_000} s ago"
+                f"the last one {age_ms // 1_000} s ago"
                 + (f": {redact(message)}" if message else ""),
                 _REFUSAL_REMEDIES[code],
             )
@@ -255,8 +241,7 @@ def refusals(observed: Observed) -> Iterator[Advice]:
 def recovering(observed: Observed) -> Iterator[Advice]:
     for actor in _in_state(observed, "recovering"):
         detail = actor.get("detail")
-        yield Advice(
-            Severity.WARN,
+        yield warning(
             f"{actor['name']} is recovering"
             f"{f': {detail}' if isinstance(detail, str) and detail else ''}",
             f"wait; if this persists, read logs/{_log_role(actor)}-*.jsonl",
@@ -267,8 +252,7 @@ def parked(observed: Observed) -> Iterator[Advice]:
     at_least = "at least " if observed.backlog.parked_more else ""
     for (service, code), count in sorted(observed.backlog.parked.items()):
         where = f" at {service}" if service else ""
-        yield Advice(
-            Severity.WARN,
+        yield warning(
             f"{at_least}{count} parked{where}: {code or 'no code'}",
             f"`raytx list --parked` lists them; {_REMEDIES.get(code, _REMEDY_OF_OTHERS)}",
         )
@@ -278,8 +262,7 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         count = int(total(actor.get("figures"), "in_doubt"))
         if count:
-            yield Advice(
-                Severity.WARN,
+            yield warning(
                 f"{count} prepared but undecided at {_log_role(actor)} for longer than "
                 "in_doubt_after_ms",
                 "the service asks for the decision automatically; if this persists, a shard is not "
@@ -291,8 +274,7 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
     longest = {one.service: one for one in reversed(lock_waiters(observed.actors))}
     for _, one in sorted(longest.items()):
         if observed.now_ms - one.since_ms >= LOCK_WAIT_MS_MAX:
-            yield Advice(
-                Severity.WARN,
+            yield warning(
                 f"long lock wait: {one.describe(observed.now_ms)}",
                 f"`raytx show {one.holder}` says what the holder is waiting for; if it is "
                 "undecided, cancelling it releases its locks",
@@ -303,8 +285,7 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
     count = observed.backlog.unfinished
     awake = " --no-sleeping" if observed.backlog.sleepers else ""
     if count:
-        yield Advice(
-            Severity.WARN,
+        yield warning(
             f"{count} decided but not finished, the oldest for "
             f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
             "still held",
@@ -316,8 +297,7 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
 def restarting(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         if (actor.get("restarts") or 0) >= RESTARTS_MAX:
-            yield Advice(
-                Severity.WARN,
+            yield warning(
                 f"{actor['name']} was restarted {actor['restarts']} times",
                 f"find the cause in logs/{_log_role(actor)}-*.jsonl (events stuck, crashed, fatal) "
                 "and in Ray's logs",
@@ -326,13 +306,12 @@ def restarting(observed: Observed) -> Iterator[Advice]:
 
 def paused(observed: Observed) -> Iterator[Advice]:
     for what in observed.paused:
-        yield Advice(Severity.WARN, f"paused: {what}", "run `raytx resume` to lift the pause")
+        yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")
 
 
 def unauthenticated(observed: Observed) -> Iterator[Advice]:
     if observed.unauthenticated:
-        yield Advice(
-            Severity.WARN,
+        yield warning(
             f"Ray at {observed.unauthenticated} needs no token, and other machines can reach it",
             "start the cluster with RAY_AUTH_MODE=token, or block its ports: "
             "anyone who can reach them can run any code",

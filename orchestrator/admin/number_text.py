@@ -75,12 +75,10 @@ def age(at_ms: int, now_ms: int) -> str:
 
 def zone_of(name: str) -> tzinfo:
     """Look up an IANA time zone such as Europe/London; unknown names mean UTC."""
-    if name and len(name) <= _ZONE_LENGTH_MAX:
-        try:
-            return ZoneInfo(name)
-        except (OSError, ValueError, KeyError):
-            return UTC
-    return UTC
+    try:
+        return ZoneInfo(name) if 0 < len(name) <= _ZONE_LENGTH_MAX else UTC
+    except (OSError, ValueError, KeyError):
+        return UTC
 
 
 def local_time(at_ms: int, zone: tzinfo, now_ms: int) -> str:

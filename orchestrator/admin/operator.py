@@ -1,15 +1,14 @@
 """Operator actions on transactions, sagas and services; each is logged before it is carried out."""
 
-from __future__ import annotations
-
 import time
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from functools import partial
 
 import msgspec
 
 from raytx.orchestrator.admin.deployed import open_log
-from raytx.orchestrator.client.handle import OutcomeKind
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.handle import Handle, OutcomeKind
 from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.core.records import Act, Pauses, StoredTransaction
@@ -26,10 +25,6 @@ from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-
-if TYPE_CHECKING:
-    from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.handle import Handle
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
@@ -71,6 +66,9 @@ class Selected(msgspec.Struct, frozen=True):
     # Whether it is a flow that waits for an event or a timer.
     sleeping: bool = False
 
+    def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
+        return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)
+
 
 class Operator:
     """Carries out operator actions on a deployment; thread-safe. Calls block until answered.
@@ -108,6 +106,10 @@ class Operator:
             reason: stored with the action.
             dry_run: return the selected transactions without changing them.
 
+        Returns:
+            One result per transaction, with `transaction`, `saga`, `state` (before the action),
+            `done` ("done", "refused", "unknown" or "dry_run"), `code` and `message`.
+
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
@@ -122,15 +124,7 @@ class Operator:
 
         A query without a state selects undecided transactions. It selects sleeping flows only if it
         has `sleeping=True` or a key, so that a search for old transactions does not cancel them.
-
-        Args:
-            selection: a query (whose limit applies) or a list of ids.
-            who: the operator's name, stored with the action.
-            reason: stored with the action.
-            dry_run: return the selected transactions without changing them.
-
-        Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+        Arguments, results and errors are those of `retry`.
         """
         return self._act(
             ActKind.CANCEL, with_defaults(selection, "preparing"), who, reason, dry_run=dry_run
@@ -139,7 +133,7 @@ class Operator:
     def resolve(self, transaction: str, step: str, *, who: str, reason: str) -> ActionResult:
         """Mark a parked step as done, after it was committed or rolled back by hand.
 
-        The step then counts as what the transaction's decision requires.
+        The step then counts as the decision requires. See `retry` for the result.
 
         Args:
             transaction: an id, an id prefix or a key.
@@ -152,9 +146,7 @@ class Operator:
         """
         if not reason.strip():
             raise invalid_input("reason: say how the step was finished by hand")
-        (selected,) = self.select([transaction])
-        handle = self._send(ActKind.RESOLVE, selected, who=who, reason=reason, step=step)
-        return self._result(ActKind.RESOLVE, selected, handle, self._timeout_s)
+        return self._act(ActKind.RESOLVE, [transaction], who, reason, step=step)[0]
 
     def pause(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str
@@ -201,24 +193,27 @@ class Operator:
             return log.acts(transaction, limit)
 
     def _act(
-        self, kind: ActKind, selection: Selection, who: str, reason: str, *, dry_run: bool
+        self,
+        kind: ActKind,
+        selection: Selection,
+        who: str,
+        reason: str,
+        *,
+        step: str = "",
+        dry_run: bool = False,
     ) -> list[ActionResult]:
-        if (problem := check_act(who, reason)) is not None:
+        if (problem := check_act(who, reason, step)) is not None:
             raise invalid_input(problem)
         selected = self.select(selection)
         if dry_run:
-            return [
-                _refusal(kind, one) or _make_result(one, ActionStatus.DRY_RUN) for one in selected
-            ]
-        handles = [self._send(kind, one, who=who, reason=reason) for one in selected]
+            return [_refusal(kind, one) or one.result(ActionStatus.DRY_RUN) for one in selected]
+        send = partial(self._client.act, kind, who=who, reason=reason, step=step)
+        handles = [_refusal(kind, one) or send(one.transaction) for one in selected]
         until_s = time.monotonic() + self._timeout_s
         return [
             self._result(kind, one, handle, max(until_s - time.monotonic(), 0.001))
             for one, handle in zip(selected, handles, strict=True)
         ]
-
-    def _send(self, kind: ActKind, selected: Selected, **details: str) -> Handle | ActionResult:
-        return _refusal(kind, selected) or self._client.act(kind, selected.transaction, **details)
 
     def _result(
         self, kind: ActKind, selected: Selected, handle: Handle | ActionResult, timeout_s: float
@@ -228,17 +223,17 @@ class Operator:
         try:
             outcome = handle.outcome(timeout_s)
         except DefiniteError as error:
-            return _make_result(selected, ActionStatus.REFUSED, error.code, error.message)
+            return selected.result(ActionStatus.REFUSED, error.code, error.message)
         except IndefiniteError as error:
             # The client must not repeat it later, when the operator may have changed their mind.
             self._client.abandon(handle)
-            return _make_result(selected, ActionStatus.UNKNOWN, error.code, error.message)
+            return selected.result(ActionStatus.UNKNOWN, error.code, error.message)
         if outcome.status is OutcomeKind.OPEN:
-            return _make_result(selected, ActionStatus.DONE, "", outcome.message)
+            return selected.result(ActionStatus.DONE, "", outcome.message)
         if kind is ActKind.CANCEL and outcome.status is OutcomeKind.ABORTED:
-            return _make_result(selected, ActionStatus.DONE, outcome.code, outcome.message)
-        return _make_result(
-            selected, ActionStatus.REFUSED, ErrorCode.TOO_LATE, f"already decided: {outcome.status}"
+            return selected.result(ActionStatus.DONE, outcome.code, outcome.message)
+        return selected.result(
+            ActionStatus.REFUSED, ErrorCode.TOO_LATE, f"already decided: {outcome.status}"
         )
 
     def _change_pause(
@@ -246,12 +241,10 @@ class Operator:
     ) -> bool:
         self._check_pause(kind, saga, service, who, reason)
         act = Act("", kind, who, reason, time.time_ns() // 1_000_000, "", saga or "", service or "")
-        changed = bool(
-            msgspec.msgpack.decode(self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act)))
-        )
+        answer = self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act))
         for index in range(self._client.deployment.settings.shards):
             self._reload_pauses(shard_actor(index))
-        return changed
+        return bool(msgspec.msgpack.decode(answer))
 
     def _reload_pauses(self, shard: str) -> None:
         until_s = time.monotonic() + self._timeout_s
@@ -276,16 +269,13 @@ class Operator:
             problem = "reason: a pause needs a reason"
         if problem is not None:
             raise invalid_input(problem)
-        self._check_name(kind, saga, service)
-
-    def _check_name(self, kind: ActKind, saga: str | None, service: str | None) -> None:
-        """Refuse an unknown name; a pause can end although the app no longer has that name."""
         what, name = ("service", service) if saga is None else ("saga", saga)
         known = set(getattr(names_of(self._client.deployment.app), what))
         # A reload may have added names since this process imported the app
         record = self._client.deployment.record
         known |= set(record.services if saga is None else record.input_shapes)
         if kind is ActKind.RESUME:
+            # A pause can end although the app no longer has that name
             known |= {getattr(one, what) for one in self.pauses().paused} - {""}
         if name not in known:
             raise unknown_name(what, name or "", known)
@@ -315,10 +305,8 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
 
 
 def _selected(stored: StoredTransaction) -> Selected:
-    sleeping = stored.flow is not None and stored.flow.wait is not None
-    return Selected(
-        stored.begun.transaction, stored.begun.saga, stored.state.name.lower(), sleeping
-    )
+    begun, sleeping = stored.begun, stored.flow is not None and stored.flow.wait is not None
+    return Selected(begun.transaction, begun.saga, stored.state.name.lower(), sleeping)
 
 
 def with_defaults(selection: Selection, state: str) -> Selection:
@@ -339,12 +327,4 @@ def _refusal(kind: ActKind, selected: Selected) -> ActionResult | None:
         f"the flow is sleeping, so it has no step to {kind.name.lower()}: send its event with "
         "`raytx signal`, or cancel it"
     )
-    return _make_result(selected, ActionStatus.REFUSED, code, message)
-
-
-def _make_result(
-    selected: Selected, status: ActionStatus, code: Any = "", message: str = ""
-) -> ActionResult:
-    return ActionResult(
-        selected.transaction, selected.saga, selected.state, status, str(code), message
-    )
+    return selected.result(ActionStatus.REFUSED, code, message)

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from enum import StrEnum
 from itertools import accumulate, islice, pairwise
-from math import log1p
+from math import inf, log1p
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +50,6 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, LockedStep
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
@@ -231,15 +231,19 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
             E_STORE_REFUSED if the log is unreadable.
     """
     notes: list[str] = []
-    with open_log(place_at(data_dir)) as log:
+    place = place_at(data_dir)
+    with open_log(place) as log:
         transaction = _identified(log, transaction, notes)
     with ExitStack() as stack:
         # The log is read last: it then has the cause of every row in the ledgers.
-        place = place_at(data_dir)
-        ledgers = {
-            name: stack.enter_context(closing(reader))
-            for name, reader in _open_ledgers(place, app, notes)
-        }
+        ledgers = {}
+        for name, service in app.by_service.items():
+            try:
+                ledgers[name] = stack.enter_context(
+                    closing(service.reader(place.read_service(name)))
+                )
+            except DefiniteError as error:
+                notes.append(f"the ledger of {name} cannot be read: {error}")
         log = stack.enter_context(open_log(place))
         return join_timeline(app, log, ledgers, transaction, notes)
 
@@ -355,14 +359,6 @@ def _identified(log: LogReader, text: str, notes: list[str]) -> str:
         f"the older ones: {', '.join(found[1:])}"
     )
     return found[0]
-
-
-def _open_ledgers(place: Place, app: App, notes: list[str]) -> Iterator[tuple[str, LedgerReader]]:
-    for name, service in app.by_service.items():
-        try:
-            yield name, service.reader(place.read_service(name))
-        except DefiniteError as error:
-            notes.append(f"the ledger of {name} cannot be read: {error}")
 
 
 def _unknown(transaction: str, services: list[str]) -> DefiniteError:
@@ -487,39 +483,28 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
 
 def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -> list[StepView]:
     """Sort by start time; for a locking step, that is the last event before its vote."""
-    known = sorted(
-        {
-            began_ms,
-            *(one.at_ms for one in records.wakes),
-            *(one.prepared_ms for one in steps if not one.is_performed),
-        }
-        - {0}
-    )
+    votes = {one.prepared_ms for one in steps if not one.is_performed}
+    known = sorted({began_ms, *(one.at_ms for one in records.wakes), *votes} - {0})
     started = []
     for step in steps:
         earlier = known[: bisect_left(known, step.prepared_ms)] if step.prepared_ms else known
-        started.append(
-            replace(step, started_ms=step.started_ms or max(earlier[-1:], default=began_ms))
-        )
-    return sorted(
-        started, key=lambda one: (one.is_performed, not one.is_performed and one.started_ms)
+        started_ms = step.started_ms or max(earlier[-1:], default=began_ms)
+        started.append(replace(step, started_ms=started_ms))
+    prepared = sorted(
+        (one for one in started if not one.is_performed), key=attrgetter("started_ms")
     )
+    return prepared + [one for one in started if one.is_performed]
 
 
 def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
     wakes = {one.stage: one for one in records.wakes}
+    cancelled_ms = decided.at_ms if decided and decided.code == ErrorCode.CANCELLED else inf
     stages = []
     for stage in records.stages:
         view = StageView(stage.number, stage.at_ms, [step.name for step in stage.steps], stage.wait)
         if stage.wait is not None and (woken := wakes.get(stage.number)):
             cause = "event" if woken.by_event else "timeout" if stage.wait.event else "timer"
-            is_last = stage is records.stages[-1]
-            if (
-                is_last
-                and decided
-                and decided.code == ErrorCode.CANCELLED
-                and decided.at_ms <= woken.at_ms
-            ):
+            if stage is records.stages[-1] and cancelled_ms <= woken.at_ms:
                 cause = "cancel"
             view = replace(view, woken_ms=woken.at_ms, woken_by=cause)
         stages.append(view)
@@ -530,9 +515,8 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
         for one in records.events
     ]
     value = redact(_plain(decided.flow.value)) if decided and decided.flow else None
-    return FlowView(
-        stages, events, records.wait, records.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED), value
-    )
+    is_due = records.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED)
+    return FlowView(stages, events, records.wait, is_due, value)
 
 
 def _deadline_ms(stored: StoredTransaction) -> int:
@@ -628,11 +612,9 @@ def _follows(step: StepView, wait: StageView) -> bool:
 def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) -> Iterator[Span]:
     votes = [one.prepared_ms for one in before if one.state != "ASKED"]
     could_start = all(_voted_yes(one) for one in before)
-    ready_ms = (
-        max(votes, default=step.started_ms or view.began_ms)
-        if could_start
-        else view.decided_ms or now_ms
-    )
+    ready_ms = view.decided_ms or now_ms
+    if could_start:
+        ready_ms = max(votes, default=step.started_ms or view.began_ms)
     if ready_ms > view.began_ms:
         yield Span(Phase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
     if could_start and not step.is_tombstone:

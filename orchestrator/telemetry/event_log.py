@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -36,6 +37,8 @@ _OFF = 100
 # The fields of every line. Another field with one of these names gets a trailing underscore.
 _DEFAULTS = {"transaction": "", "service": "", "step": "", "status": "", "attempt": 0, "code": ""}
 _FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
+# `diagnose` would write the values of variables, which may be secrets.
+_add_sink = partial(logger.add, backtrace=False, diagnose=False)
 
 
 # Every event, under its highest level. The manual's list is generated from this.
@@ -135,11 +138,7 @@ def configure_logging(
     handlers = []
     on = level.value in _LEVELS
     if on and stderr:
-        handlers.append(
-            logger.add(
-                sys.stderr, level=level.value, format=_as_text, backtrace=False, diagnose=False
-            )
-        )
+        handlers.append(_add_sink(sys.stderr, level=level.value, format=_as_text))
     if on and data_dir is not None:
         handlers.append(_add_file(role, data_dir / "logs", level))
     _Sinks.role, _Sinks.handlers = role, tuple(handlers)
@@ -152,7 +151,7 @@ def redact_user_lines() -> None:
     Commands such as `raytx test` run handlers in their own process, and handlers may use loguru.
     """
     _remove_handlers()
-    handler = logger.add(_to_stderr, level="INFO", format=_as_text, backtrace=False, diagnose=False)
+    handler = _add_sink(_to_stderr, level="INFO", format=_as_text)
     _Sinks.role, _Sinks.handlers = "client", (handler,)
 
 
@@ -216,7 +215,7 @@ def _fields_of(record: Record) -> dict[str, Any]:
 
 def _as_json(record: Record) -> str:
     head = {
-        "time": _utc(record),
+        "time": _iso(record["time"]),
         "level": record["level"].name,
         "role": _Sinks.role,
         "pid": os.getpid(),
@@ -227,15 +226,11 @@ def _as_json(record: Record) -> str:
 
 def _as_text(record: Record) -> str:
     fields = _fields_of(record)
-    said = {
-        name: value
-        for name, value in fields.items()
-        if name != "event" and value not in ("", 0, None)
-    }
-    head = f"{_utc(record)} {record['level'].name:<7} {_Sinks.role} {fields['event']}"
-    record["extra"]["raytx_text"] = " ".join(
-        [head, *(f"{name}={value}" for name, value in said.items())]
-    )
+    words = [_iso(record["time"]), f"{record['level'].name:<7}", _Sinks.role, fields["event"]]
+    for name, value in fields.items():
+        if name != "event" and value not in ("", 0, None):
+            words.append(f"{name}={value}")
+    record["extra"]["raytx_text"] = " ".join(words)
     return "{extra[raytx_text]}\n"
 
 
@@ -244,28 +239,17 @@ def _to_stderr(line: str) -> None:
     sys.stderr.write(line)
 
 
-def _utc(record: Record) -> str:
-    stamp: datetime = record["time"]
-    return stamp.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
 def _add_file(role: str, directory: Path, level: LogLevel) -> int:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     _drop_old(role, directory)
-    return logger.add(
+    return _add_sink(
         directory / f"{role}-{os.getpid()}.jsonl",
         level=level.value,
         format=_as_json,
-        backtrace=False,
-        diagnose=False,
         rotation=FILE_BYTES_MAX,
         retention=FILES_KEPT,
-        opener=_open_private,
+        opener=partial(os.open, mode=0o600),
     )
-
-
-def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
 
 
 def _drop_old(role: str, directory: Path) -> None:
@@ -282,9 +266,11 @@ def _drop_old(role: str, directory: Path) -> None:
 
 def iso(at_ms: int) -> str:
     """Format Unix ms as ISO 8601 in UTC; 0 becomes ""."""
-    if not at_ms:
-        return ""
-    return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
+    return _iso(datetime.fromtimestamp(at_ms / 1000, UTC)) if at_ms else ""
+
+
+def _iso(time: datetime) -> str:
+    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 class Traceback(NamedTuple):
@@ -346,22 +332,16 @@ def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:
 def _file_ends(logs: Path, began_ms: int) -> Iterator[bytes]:
     files = []
     for path in logs.glob("*.jsonl"):
-        try:
-            found = path.stat()
-        except FileNotFoundError:
-            # Deleted by the log's rotation
-            continue
-        if found.st_mtime_ns >= began_ms * 1_000_000:
-            files.append((found.st_mtime_ns, found.st_size, path))
+        # The log's rotation may delete a file at any time
+        with contextlib.suppress(FileNotFoundError):
+            if (found := path.stat()).st_mtime_ns >= began_ms * 1_000_000:
+                files.append((found.st_mtime_ns, found.st_size, path))
     left = READ_BYTES_MAX
     for _, size, path in sorted(files, reverse=True):
         if left <= 0:
             return
         length = min(size, FILE_READ_BYTES_MAX, left)
         left -= length
-        try:
-            with path.open("rb") as file:
-                file.seek(size - length)
-                yield file.read(length)
-        except FileNotFoundError:
-            continue
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            file.seek(size - length)
+            yield file.read(length)

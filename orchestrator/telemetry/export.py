@@ -67,11 +67,8 @@ class Exporter:
                 await self.flush()
             except Exception as error:  # noqa: BLE001 - metrics must never disturb the actor
                 if not is_logged:
-                    log_event(
-                        "metrics_failed",
-                        level="WARNING",
-                        message=f"{type(error).__name__}: {error}",
-                    )
+                    message = f"{type(error).__name__}: {error}"
+                    log_event("metrics_failed", level="WARNING", message=message)
                 is_logged = True
 
     async def flush(self) -> None:

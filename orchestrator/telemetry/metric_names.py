@@ -1,6 +1,7 @@
 """Every metric: its name, type, description and labels. No metric is labelled by transaction."""
 
 from enum import StrEnum
+from functools import partial
 from typing import NamedTuple
 
 PREFIX = "raytx_"
@@ -30,115 +31,87 @@ class Metric(NamedTuple):
     labels: tuple[str, ...] = ()
 
 
+def _metric(kind: Type, name: str, about: str, *labels: str) -> Metric:
+    return Metric(name, kind, about, labels)
+
+
+_counter, _gauge, _histogram = (partial(_metric, kind) for kind in Type)
 _SHARD = (
-    Metric(
+    _counter(
         "transactions",
-        Type.COUNTER,
         "Transactions decided; the code of a commit is empty",
-        ("saga", "outcome", "code"),
+        "saga",
+        "outcome",
+        "code",
     ),
-    Metric("rejected", Type.COUNTER, "Submits rejected before they started", ("code",)),
-    Metric("open", Type.GAUGE, "Open transactions in a shard"),
-    Metric(
-        "decide_ms",
-        Type.HISTOGRAM,
-        "Time from acceptance to the durable decision",
-        ("saga", "outcome"),
-    ),
-    Metric(
-        "end_ms",
-        Type.HISTOGRAM,
-        "Time from the decision to the last acknowledgement",
-        ("saga", "outcome"),
-    ),
-    Metric(
+    _counter("rejected", "Submits rejected before they started", "code"),
+    _gauge("open", "Open transactions in a shard"),
+    _histogram("decide_ms", "Time from acceptance to the durable decision", "saga", "outcome"),
+    _histogram("end_ms", "Time from the decision to the last acknowledgement", "saga", "outcome"),
+    _histogram(
         "step_ms",
-        Type.HISTOGRAM,
         "Time from a step's first attempt to its reply; phase is prepare or finish",
-        ("service", "step", "phase"),
+        "service",
+        "step",
+        "phase",
     ),
-    Metric(
-        "retries",
-        Type.COUNTER,
-        "Replies that cause a retry: not yet, or a transient error",
-        ("service", "code"),
+    _counter(
+        "retries", "Replies that cause a retry: not yet, or a transient error", "service", "code"
     ),
-    Metric(
-        "timeouts",
-        Type.COUNTER,
-        "Attempts that timed out, other than after a not-yet reply",
-        ("service",),
-    ),
-    Metric("parkings", Type.COUNTER, "Steps that were parked", ("service", "code")),
-    Metric("fenced", Type.COUNTER, "Rejections of a shard's stale epoch"),
-    Metric("service_lost", Type.COUNTER, "Service outages seen by a shard", ("service",)),
-    Metric(
-        "breaker",
-        Type.GAUGE,
-        "Circuit breaker of a service: 0 closed, 1 half open, 2 open",
-        ("service",),
-    ),
-    Metric("waiting", Type.GAUGE, "Steps waiting for a service's reply", ("service",)),
-    Metric("lock_waits", Type.COUNTER, "Steps that had to wait for a lock", ("service",)),
-    Metric("lock_restarts", Type.COUNTER, "Restarts after a lock conflict", ("saga",)),
-    Metric("wakes", Type.COUNTER, "Flows that woke from a wait"),
-    Metric("outstanding", Type.GAUGE, "Queued or unanswered messages to a service", ("service",)),
-    Metric("append_queue", Type.GAUGE, "Records waiting for a shard's next append"),
-    Metric("append_records", Type.HISTOGRAM, "Records per append"),
-    Metric("append_ms", Type.HISTOGRAM, "Time until an append is durable, including retries"),
-    Metric("partitions", Type.GAUGE, "Partitions that a shard holds"),
+    _counter("timeouts", "Attempts that timed out, other than after a not-yet reply", "service"),
+    _counter("parkings", "Steps that were parked", "service", "code"),
+    _counter("fenced", "Rejections of a shard's stale epoch"),
+    _counter("service_lost", "Service outages seen by a shard", "service"),
+    _gauge("breaker", "Circuit breaker of a service: 0 closed, 1 half open, 2 open", "service"),
+    _gauge("waiting", "Steps waiting for a service's reply", "service"),
+    _counter("lock_waits", "Steps that had to wait for a lock", "service"),
+    _counter("lock_restarts", "Restarts after a lock conflict", "saga"),
+    _counter("wakes", "Flows that woke from a wait"),
+    _gauge("outstanding", "Queued or unanswered messages to a service", "service"),
+    _gauge("append_queue", "Records waiting for a shard's next append"),
+    _histogram("append_records", "Records per append"),
+    _histogram("append_ms", "Time until an append is durable, including retries"),
+    _gauge("partitions", "Partitions that a shard holds"),
 )
 _LOG = (
-    Metric("log_appends", Type.COUNTER, "Appends stored"),
-    Metric("log_records", Type.COUNTER, "Records stored"),
-    Metric("log_commit_records", Type.HISTOGRAM, "Records per commit"),
-    Metric("log_queue", Type.GAUGE, "Appends and jobs waiting for the log's next commit"),
-    Metric("log_open", Type.GAUGE, "Open transactions in the log"),
-    Metric("parked", Type.GAUGE, "Transactions with a parked step"),
-    Metric("parked_steps", Type.GAUGE, "Parked steps", ("code",)),
-    Metric("database_away", Type.GAUGE, "1 while the log waits for PostgreSQL, else 0"),
-    Metric(
-        "database_losses",
-        Type.GAUGE,
-        "Failovers and restores in the last 24 hours that may have lost commits",
+    _counter("log_appends", "Appends stored"),
+    _counter("log_records", "Records stored"),
+    _histogram("log_commit_records", "Records per commit"),
+    _gauge("log_queue", "Appends and jobs waiting for the log's next commit"),
+    _gauge("log_open", "Open transactions in the log"),
+    _gauge("parked", "Transactions with a parked step"),
+    _gauge("parked_steps", "Parked steps", "code"),
+    _gauge("database_away", "1 while the log waits for PostgreSQL, else 0"),
+    _gauge(
+        "database_losses", "Failovers and restores in the last 24 hours that may have lost commits"
     ),
-    Metric("lost_decisions", Type.GAUGE, "Decisions that PostgreSQL lost in the last 24 hours"),
-    Metric("disk_free_bytes", Type.GAUGE, "Free space in the data directory"),
-    Metric("log_files_bytes", Type.GAUGE, "Size of the JSON log files of all processes"),
+    _gauge("lost_decisions", "Decisions that PostgreSQL lost in the last 24 hours"),
+    _gauge("disk_free_bytes", "Free space in the data directory"),
+    _gauge("log_files_bytes", "Size of the JSON log files of all processes"),
 )
 _SERVICE = (
-    Metric("answers", Type.COUNTER, "Replies sent by a service", ("service", "message", "status")),
-    Metric("batch_messages", Type.HISTOGRAM, "Messages per database transaction", ("service",)),
-    Metric(
-        "batch_ms",
-        Type.HISTOGRAM,
-        "Duration of a batch, including handlers and commit",
-        ("service",),
-    ),
-    Metric("pending", Type.GAUGE, "Messages waiting for a service's next batch", ("service",)),
-    Metric("held", Type.GAUGE, "Prepared steps without a decision", ("service",)),
-    Metric("in_doubt", Type.GAUGE, "Prepared steps whose decision is overdue", ("service",)),
-    Metric("inquiries", Type.COUNTER, "Requests for overdue decisions", ("service",)),
-    Metric("lock_holders", Type.GAUGE, "Transactions that hold locks", ("service",)),
-    Metric("lock_waiters", Type.GAUGE, "Steps waiting for a lock", ("service",)),
-    Metric("locked_keys", Type.GAUGE, "Keys that are locked", ("service",)),
-    Metric("lock_wait_ms", Type.HISTOGRAM, "Time that a step waited for locks", ("service",)),
-    Metric("wounds", Type.COUNTER, "Requests that a younger lock holder give way", ("service",)),
+    _counter("answers", "Replies sent by a service", "service", "message", "status"),
+    _histogram("batch_messages", "Messages per database transaction", "service"),
+    _histogram("batch_ms", "Duration of a batch, including handlers and commit", "service"),
+    _gauge("pending", "Messages waiting for a service's next batch", "service"),
+    _gauge("held", "Prepared steps without a decision", "service"),
+    _gauge("in_doubt", "Prepared steps whose decision is overdue", "service"),
+    _counter("inquiries", "Requests for overdue decisions", "service"),
+    _gauge("lock_holders", "Transactions that hold locks", "service"),
+    _gauge("lock_waiters", "Steps waiting for a lock", "service"),
+    _gauge("locked_keys", "Keys that are locked", "service"),
+    _histogram("lock_wait_ms", "Time that a step waited for locks", "service"),
+    _counter("wounds", "Requests that a younger lock holder give way", "service"),
 )
 _STORED = (
-    Metric("commit_ms", Type.HISTOGRAM, "Duration of a database commit, including fsync"),
-    Metric("database_bytes", Type.GAUGE, "Size of a database with its write-ahead log"),
+    _histogram("commit_ms", "Duration of a database commit, including fsync"),
+    _gauge("database_bytes", "Size of a database with its write-ahead log"),
 )
 _EVERY = (
-    Metric("serving", Type.GAUGE, "1 while an actor is serving, else 0"),
-    Metric("epoch", Type.GAUGE, "A shard's highest partition epoch, or a database's owner epoch"),
-    Metric("restarts", Type.GAUGE, "Restarts of an actor since the deployment started"),
-    Metric(
-        "connections_refused",
-        Type.COUNTER,
-        "Connections closed because of invalid input",
-        ("reason",),
-    ),
+    _gauge("serving", "1 while an actor is serving, else 0"),
+    _gauge("epoch", "A shard's highest partition epoch, or a database's owner epoch"),
+    _gauge("restarts", "Restarts of an actor since the deployment started"),
+    _counter("connections_refused", "Connections closed because of invalid input", "reason"),
 )
 METRICS: dict[str, Metric] = {
     metric.name: metric for metric in (*_SHARD, *_LOG, *_SERVICE, *_STORED, *_EVERY)

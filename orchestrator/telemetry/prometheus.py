@@ -75,9 +75,8 @@ def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
                 about, _ = described(name.removeprefix(PREFIX))
                 kind = "counter" if rises else "gauge"
                 families[exported] = [f"# HELP {exported} {about}", f"# TYPE {exported} {kind}"]
-            families[exported].append(
-                f"{exported}{_labels({**labels, ACTOR: status['name']} | deployment)} {value:.10g}"
-            )
+            pairs = _labels({**labels, ACTOR: status["name"], **deployment})
+            families[exported].append(f"{exported}{{{pairs}}} {value:.10g}")
     return "".join(f"{line}\n" for lines in families.values() for line in lines)
 
 
@@ -111,8 +110,4 @@ def _scrape_agent(agent: str, headers: Mapping[str, str], timeout_s: float) -> s
 
 
 def _labels(labels: Mapping[str, str]) -> str:
-    return (
-        "{"
-        + ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in labels.items())
-        + "}"
-    )
+    return ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in labels.items())
