@@ -5,8 +5,6 @@ allows it. The shard checks the state again when the action arrives.
 """
 
 import itertools
-import threading
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -87,9 +85,8 @@ class ActionPages:
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._results: OrderedDict[int, ActionResult] = OrderedDict()
+        self._results: dict[int, ActionResult] = {}
         self._numbers = itertools.count(1)
-        self._lock = threading.Lock()
 
     def ask(self, request: Request) -> Response:
         query = request.query_params
@@ -105,26 +102,24 @@ class ActionPages:
         action = _action_of(form, form.getlist("id"))
         reason = " ".join(form.get("reason", "").split())
         if not reason or len(reason) > REASON_LENGTH_MAX or not reason.isprintable():
-            return self._confirmation(
-                request,
-                action,
-                status=400,
-                reason=reason,
-                problem=f"Enter a reason of 1 to {REASON_LENGTH_MAX} printable characters.",
-            )
-        result = self._run(action, request.state.user or NAME_DEFAULT, reason)
-        with self._lock:
-            number = next(self._numbers)
-            self._results[number] = result
-            while len(self._results) > RESULTS_MAX:
-                self._results.popitem(last=False)
+            problem = f"Enter a reason of 1 to {REASON_LENGTH_MAX} printable characters."
+            return self._confirmation(request, action, reason=reason, problem=problem)
+        who = request.state.user or NAME_DEFAULT
+        try:
+            value = self._site.connection.request(action.name, action.arguments(who, reason))
+            result = ActionResult(action, who, reason, value)
+        except RaytxError as error:
+            definite = not isinstance(error, IndefiniteError)
+            result = ActionResult(action, who, reason, None, error.message, error.code, definite)
+        number = next(self._numbers)
+        self._results[number] = result
+        self._results.pop(number - RESULTS_MAX, None)
         return RedirectResponse(f"/acts/results/{number}", 303)
 
     def result(self, request: Request) -> Response:
         text = request.path_params["number"]
         is_number = text.isdecimal() and len(text) < NAME_LENGTH_MAX
-        with self._lock:
-            found = self._results.get(int(text)) if is_number else None
+        found = self._results.get(int(text)) if is_number else None
         if found is None:
             raise RequestRefused(
                 404, "This result has expired.", "The Actions page lists every action."
@@ -132,13 +127,8 @@ class ActionPages:
         return self._site.render(request, "result.html", 409 if found.error else 200, result=found)
 
     def login_page(self, request: Request, problem: str = "", status: int = 200) -> Response:
-        return self._site.render(
-            request,
-            "login.html",
-            status,
-            problem=problem,
-            next=_local_path(request.query_params.get("next", "/")),
-        )
+        target = _local_path(request.query_params.get("next", "/"))
+        return self._site.render(request, "login.html", status, problem=problem, next=target)
 
     def login(self, request: Request) -> Response:
         form, token = request.state.form, self._site.access.token
@@ -148,11 +138,10 @@ class ActionPages:
             return self.login_page(request, error.message, 400)
         is_new = not request.state.user
         if token is not None and is_new and not token.matches(form.get("token", "")):
-            return self.login_page(
-                request,
-                "Wrong token. It was printed when the console first started, and is in its file.",
-                403,
+            problem = (
+                "Wrong token. It was printed when the console first started, and is in its file."
             )
+            return self.login_page(request, problem, 403)
         request.state.guard.start_session(request, name)
         return RedirectResponse(_local_path(form.get("next", "")), 303)
 
@@ -165,7 +154,6 @@ class ActionPages:
         request: Request,
         action: Action,
         *,
-        status: int = 200,
         reason: str = "",
         problem: str = "",
         more: bool = False,
@@ -175,7 +163,7 @@ class ActionPages:
         return self._site.render(
             request,
             "confirm.html",
-            status,
+            400 if problem else 200,
             action=action,
             reason=reason,
             problem=problem,
@@ -185,14 +173,6 @@ class ActionPages:
             reason_max=REASON_LENGTH_MAX,
             transactions_max=TRANSACTIONS_MAX,
         )
-
-    def _run(self, action: Action, who: str, reason: str) -> ActionResult:
-        try:
-            value = self._site.connection.request(action.name, action.arguments(who, reason))
-        except RaytxError as error:
-            definite = not isinstance(error, IndefiniteError)
-            return ActionResult(action, who, reason, None, error.message, error.code, definite)
-        return ActionResult(action, who, reason, value)
 
 
 def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:

@@ -23,20 +23,12 @@ KEPT_MS = 10 * 60_000
 GAP_MS = 8_000
 _WINDOW_SAMPLES = 12
 _MINUTE_MS = 60_000
-# Title, unit, and the lines: name, colour, field of `Point`
-_CHARTS = (
-    (
-        "Decided",
-        "transactions/s",
-        (
-            ("committed", "good", "committed"),
-            ("aborted", "bad", "aborted"),
-            ("refused", "warn", "refused"),
-        ),
-    ),
-    ("Time to decision", "ms", (("p50", "accent", "p50_ms"), ("p99", "busy", "p99_ms"))),
-    ("Open", "transactions", (("open", "accent", "open"),)),
-)
+# The colour of each line, by the chart's title and unit
+_CHARTS = {
+    ("Decided", "transactions/s"): {"committed": "good", "aborted": "bad", "refused": "warn"},
+    ("Time to decision", "ms"): {"p50": "accent", "p99": "busy"},
+    ("Open", "transactions"): {"open": "accent"},
+}
 
 # Of a chart
 WIDTH, HEIGHT = 640, 180
@@ -55,15 +47,10 @@ class Sample(NamedTuple):
 
 
 class Point(NamedTuple):
-    """The deployment's metrics at one time; rates are per second, and None means unknown."""
+    """The value of each line at one time, by its name; None means unknown."""
 
     at_ms: int
-    committed: float | None
-    aborted: float | None
-    refused: float | None
-    p50_ms: float | None
-    p99_ms: float | None
-    open: float | None
+    values: dict[str, float | None]
 
 
 class RecentMetrics:
@@ -79,7 +66,7 @@ class RecentMetrics:
             while self._samples and self._samples[0].at_ms < sample.at_ms - 2 * WINDOW_MS:
                 self._samples.popleft()
             self._samples.append(sample)
-            self._points.append(_point(sample.at_ms, self._window().shards))
+            self._points.append(Point(sample.at_ms, _values(self._window().shards)))
             while self._points[0].at_ms < sample.at_ms - KEPT_MS:
                 self._points.popleft()
 
@@ -107,36 +94,30 @@ def plots(points: Sequence[Point], now_ms: int) -> list[Plot]:
     sampled_ms = now_ms - points[0].at_ms if points else 0
     minutes = max(-(-sampled_ms // _MINUTE_MS), 1)
     begin_ms = now_ms - min(minutes * _MINUTE_MS, KEPT_MS)
-    return [
-        plot(
-            title,
-            unit,
-            [Series(name, kind, _line(points, field)) for name, kind, field in lines],
-            begin_ms=begin_ms,
-            end_ms=now_ms,
-        )
-        for title, unit, lines in _CHARTS
-    ]
+    drawn = []
+    for (title, unit), lines in _CHARTS.items():
+        series = [Series(name, kind, _line(points, name)) for name, kind in lines.items()]
+        drawn.append(plot(title, unit, series, begin_ms=begin_ms, end_ms=now_ms))
+    return drawn
 
 
-def _point(at_ms: int, window: MetricsWindow) -> Point:
-    return Point(
-        at_ms,
-        window.rate("transactions", outcome="committed"),
-        window.rate("transactions", outcome="aborted"),
-        window.rate("rejected"),
-        window.quantile("decide_ms", 0.5),
-        window.quantile("decide_ms", 0.99),
-        window.total("open"),
-    )
+def _values(window: MetricsWindow) -> dict[str, float | None]:
+    return {
+        "committed": window.rate("transactions", outcome="committed"),
+        "aborted": window.rate("transactions", outcome="aborted"),
+        "refused": window.rate("rejected"),
+        "p50": window.quantile("decide_ms", 0.5),
+        "p99": window.quantile("decide_ms", 0.99),
+        "open": window.total("open"),
+    }
 
 
-def _line(points: Iterable[Point], field: str) -> list[tuple[int, float | None]]:
+def _line(points: Iterable[Point], name: str) -> list[tuple[int, float | None]]:
     line: list[tuple[int, float | None]] = []
     for point in points:
         if line and point.at_ms - line[-1][0] > GAP_MS:
             line.append((point.at_ms, None))
-        line.append((point.at_ms, getattr(point, field)))
+        line.append((point.at_ms, point.values[name]))
     return line
 
 
@@ -157,11 +138,7 @@ class Line(NamedTuple):
     name: str
     kind: str
     path: str
-    last: float | None
-
-    @property
-    def last_text(self) -> str:
-        return "unknown" if self.last is None else plain_number(self.last)
+    last: str
 
 
 class Plot(NamedTuple):
@@ -199,18 +176,16 @@ class Picture(NamedTuple):
 def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_ms: int) -> Plot:
     values = [value for one in series for _, value in one.points if value is not None]
     top = axis_end(max(values, default=0.0))
-    lines = [
-        Line(one.name, one.kind, _path(one, begin_ms, end_ms, top), _last(one)) for one in series
-    ]
-    summary = "; ".join(f"{one.name} {one.last_text}" for one in lines)
-    return Plot(
-        title,
-        unit,
-        lines,
-        _time_ticks(begin_ms, end_ms),
-        _value_ticks(top),
-        f"{title}, now, in {unit}: {summary}",
-    )
+    lines = []
+    for one in series:
+        last = one.points[-1][1] if one.points else None
+        text = "" if last is None else plain_number(last)
+        lines.append(Line(one.name, one.kind, _path(one, begin_ms, end_ms, top), text))
+    steps = (top * number / _VALUE_TICKS for number in range(_VALUE_TICKS + 1))
+    y_ticks = [Tick(_y(value, top), short_number(value)) for value in steps]
+    now = "; ".join(f"{one.name} {one.last or 'unknown'}" for one in lines)
+    summary = f"{title}, now, in {unit}: {now}"
+    return Plot(title, unit, lines, _time_ticks(begin_ms, end_ms), y_ticks, summary)
 
 
 def picture(found: Timeline, now_ms: int) -> Picture:
@@ -271,15 +246,6 @@ def _path(series: Series, begin_ms: int, end_ms: int, top: float) -> str:
         parts.append(f"{command}{_x(at_ms, begin_ms, end_ms)} {_y(value, top)}")
         command = "L"
     return "".join(parts)
-
-
-def _last(series: Series) -> float | None:
-    return series.points[-1][1] if series.points else None
-
-
-def _value_ticks(top: float) -> list[Tick]:
-    values = [top * number / _VALUE_TICKS for number in range(_VALUE_TICKS + 1)]
-    return [Tick(_y(value, top), short_number(value)) for value in values]
 
 
 def _time_ticks(begin_ms: int, end_ms: int) -> list[Tick]:

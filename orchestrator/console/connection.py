@@ -85,9 +85,8 @@ class Connection:
     def signal(self, transaction: str, event: Event[Any], body: Any, item: str, who: str) -> None:
         """Send an event and wait until it is durable; raises the same errors as `request`."""
         with self._client() as client:
-            client.signal(event, body, transaction=transaction, item=item, sender=who).answer(
-                TIMEOUT_S
-            )
+            handle = client.signal(event, body, transaction=transaction, item=item, sender=who)
+            handle.answer(TIMEOUT_S)
 
     def _client(self) -> Client:
         """Each action has its own client, so that nothing is resent after the page has answered."""

@@ -113,16 +113,12 @@ def fields_of(schema: Schema) -> list[Field] | None:
     """Return the inputs for a model's JSON schema, or None if the model is not flat."""
     if schema.get("type") != "object" or schema.get("additionalProperties"):
         return None
-    fields = []
-    for name, part in schema.get("properties", {}).items():
-        options = _options(part, schema)
-        if not all(one.get("type") in (*_SCALARS, "null") or _choices(one) for one in options):
-            return None
-        field = _field(name, part, options, is_required=name in schema.get("required", ()))
-        if field is None:
-            return None
-        fields.append(field)
-    return fields
+    required = schema.get("required", ())
+    fields = [
+        _field(name, part, _options(part, schema), is_required=name in required)
+        for name, part in schema.get("properties", {}).items()
+    ]
+    return list(filter(None, fields)) if all(fields) else None
 
 
 def _event_of(site: Site, stored: StoredTransaction, name: str) -> Event[Any]:
@@ -174,9 +170,8 @@ def _send(
     except ValidationError as error:
         return 400, _errors_by_field(error, fields or [])
     except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator
-        return 400, {
-            WHOLE: redact(clipped(getattr(error, "message", None) or str(error) or repr(error)))
-        }
+        problem = getattr(error, "message", None) or str(error) or repr(error)
+        return 400, {WHOLE: redact(clipped(problem))}
     item, who = wait.item if wait else form.get("item", ""), request.state.user or NAME_DEFAULT
     try:
         site.connection.signal(request.path_params["transaction"], event, body, item, who)
@@ -215,10 +210,8 @@ def _schema_of(model: type[BaseModel]) -> Schema:
 def _options(part: Schema, schema: Schema) -> list[Schema]:
     if "$ref" in part:
         return [schema["$defs"][part["$ref"].rpartition("/")[2]]]
-    alternatives = part.get("anyOf") or part.get("oneOf")
-    return (
-        [one for each in alternatives for one in _options(each, schema)] if alternatives else [part]
-    )
+    alternatives = part.get("anyOf") or part.get("oneOf") or ()
+    return [one for each in alternatives for one in _options(each, schema)] or [part]
 
 
 def _choices(option: Schema) -> dict[str, str]:
@@ -235,7 +228,8 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
     """Return None if one input cannot express all of the field's alternatives."""
     typed = [one for one in options if one.get("type") != "null"]
     choices = {value: label for one in typed for value, label in _choices(one).items()}
-    if not typed or (choices and not all(map(_choices, typed))):
+    is_flat = all(one.get("type") in _SCALARS or _choices(one) for one in typed)
+    if not typed or not is_flat or (choices and not all(map(_choices, typed))):
         return None
     types, form = {one.get("type") for one in typed}, typed[0].get("format", "")
     # A Decimal is a number or a string, and keeps all its digits as a string
@@ -266,11 +260,8 @@ def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
         return part["default"]
     option = _options(part, schema)[0]
     if option.get("type") == "array":
-        return (
-            [_skeleton(option["items"], schema, levels - 1)]
-            if levels and option.get("items")
-            else []
-        )
+        items = option.get("items") if levels else None
+        return [_skeleton(items, schema, levels - 1)] if items else []
     if option.get("type") == "object" or part is schema:
         properties = option.get("properties", {}) if levels else {}
         return {name: _skeleton(one, schema, levels - 1) for name, one in properties.items()}

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
@@ -14,35 +14,31 @@ from markupsafe import Markup, escape
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from raytx.orchestrator.admin import health
+from raytx.orchestrator.admin import health, number_text
+from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Observed
-from raytx.orchestrator.admin.number_text import (
-    UNKNOWN,
-    age,
-    format_duration,
-    local_time,
-    number,
-    plural,
-    size,
-    zone_label,
-    zone_of,
-)
+from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, zone_of
 from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_lock_waits
 from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.orchestrator.console.charts import picture, plots
 from raytx.orchestrator.console.connection import Connection, ConnectionState, ConnectionStatus
-from raytx.orchestrator.console.queries import LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
+from raytx.orchestrator.console.queries import (
+    BULK_ACTIONS,
+    LIMIT_MAX,
+    TEXT_LENGTH_MAX,
+    Queries,
+    filters_of,
+)
 from raytx.orchestrator.console.security import NAME_DEFAULT, Access
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
 
 # The browser's time zone, stored by the pages' script
 ZONE_COOKIE = "raytx_zone"
-
-
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
 FAILURES_MAX = 5
 _SEVERITIES = ("bad", "warn", "info")
@@ -79,6 +75,12 @@ class Site:
     def can_act(self) -> bool:
         return self.connection.status.state is ConnectionState.ATTACHED
 
+    @property
+    def statuses(self) -> list[dict[str, Any]]:
+        """The actors' latest statuses; empty unless they are recent."""
+        sample = self.connection.latest()
+        return sample.statuses if sample else []
+
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
@@ -104,9 +106,9 @@ class Site:
             "is_app_outdated": self.queries.is_app_outdated,
             "now_ms": now_ms,
             "zone_name": zone_name,
-            "zone_label": zone_label(datetime.now(zone)),
-            "clock": lambda at_ms: local_time(at_ms, zone, now_ms),
-            "ago": lambda at_ms: age(at_ms, now_ms),
+            "zone_label": number_text.zone_label(datetime.now(zone)),
+            "clock": lambda at_ms: number_text.local_time(at_ms, zone, now_ms),
+            "ago": lambda at_ms: number_text.age(at_ms, now_ms),
             "layout": "fragment.html" if "x-fragment" in request.headers else "base.html",
             **context,
         }
@@ -114,8 +116,7 @@ class Site:
 
 
 def overview(site: Site, request: Request) -> Response:
-    sample, window = site.connection.latest(), site.connection.window()
-    statuses = sample.statuses if sample else []
+    statuses, window = site.statuses, site.connection.window()
     observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
     found = alerts_of(site.connection.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
@@ -126,10 +127,10 @@ def overview(site: Site, request: Request) -> Response:
         headline=_headline(alerts),
         backlog=observed.backlog,
         lock_waits=len(lock_waiters(statuses)),
-        metrics=_overview_metrics(window) if sample else {},
+        metrics=_overview_metrics(window) if statuses else {},
         is_readable=not observed.unreadable,
         failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
-        sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if sample else {},
+        sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
         plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
 
@@ -138,16 +139,12 @@ def search(site: Site, request: Request) -> Response:
     text = request.query_params.get("text", "").strip()
     if not text:
         return RedirectResponse("/transactions", 303)
-    found = site.queries.search(text) if len(text) <= TEXT_LENGTH_MAX else []
+    with open_log(site.queries.place) as log:
+        found = log.named(text) if len(text) <= TEXT_LENGTH_MAX else []
     if len(found) == 1:
         return RedirectResponse(f"/transactions/{found[0]}", 303)
-    return site.render(
-        request,
-        "search.html",
-        200 if found else 404,
-        text=text[:TEXT_LENGTH_MAX],
-        found=site.queries.summaries(found),
-    )
+    values = {"text": text[:TEXT_LENGTH_MAX], "found": site.queries.summaries(found)}
+    return site.render(request, "search.html", 200 if found else 404, **values)
 
 
 def transactions(site: Site, request: Request) -> Response:
@@ -157,6 +154,9 @@ def transactions(site: Site, request: Request) -> Response:
         saga=query.saga or "", service=query.service or "", code=query.code or ""
     )
     found = site.queries.find(query)
+    with open_log(site.queries.place) as log:
+        hint = "" if found else unknown_code_hint(filters.code, log)
+    possible = BULK_ACTIONS if site.can_act and filters.restrict else {}
     has_times = bool(filters.since or filters.until)
     return site.render(
         request,
@@ -168,19 +168,18 @@ def transactions(site: Site, request: Request) -> Response:
         more=len(found) > filters.limit,
         states=STATES,
         deployed=site.queries.deployed(),
-        hint="" if found else site.queries.unknown_code_hint(filters.code),
-        offered=site.queries.actions_for(filters) if site.can_act and filters.restrict else [],
+        hint=hint,
+        offered=[name for name in possible if site.queries.matching(name, filters, limit=1)],
     )
 
 
 def transaction(site: Site, request: Request) -> Response:
     found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
-    sample = site.connection.latest()
     flow = site.queries.flow_of(found.saga, found.version) if found.flow else None
     return site.render(
         request,
         "transaction.html",
-        found=with_lock_waits(found, sample.statuses if sample else []),
+        found=with_lock_waits(found, site.statuses),
         event_names=list(flow.by_event) if flow else [],
         tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
         picture=picture(found, site.now_ms()),
@@ -188,9 +187,9 @@ def transaction(site: Site, request: Request) -> Response:
 
 
 def waiting(site: Site, request: Request) -> Response:
-    sample = site.connection.latest()
-    waiters = lock_waiters(sample.statuses if sample else [])
-    backlog = site.queries.backlog(site.now_ms())
+    waiters = lock_waiters(site.statuses)
+    with open_log(site.queries.place) as log:
+        backlog = log.backlog(site.now_ms())
     return site.render(
         request,
         "waiting.html",
@@ -209,16 +208,15 @@ def parked(site: Site, request: Request) -> Response:
 
 
 def services(site: Site, request: Request) -> Response:
-    sample, deployed = site.connection.latest(), site.queries.deployed()
-    window = site.connection.window()
+    deployed, window = site.queries.deployed(), site.connection.window()
     has_locks = bool(window.services.totals("lock_waiters", "service"))
     return site.render(
         request,
         "services.html",
-        statuses={status["role"]: status for status in sample.statuses} if sample else {},
+        statuses={status["role"]: status for status in site.statuses},
         deployed=deployed,
         pauses=site.queries.pauses(),
-        breakers=health.breakers_of(sample.statuses if sample else []),
+        breakers=health.breakers_of(site.statuses),
         rows={
             name: _service_metrics(window, name, has_locks=has_locks) for name in deployed.services
         },
@@ -226,30 +224,24 @@ def services(site: Site, request: Request) -> Response:
 
 
 def shards(site: Site, request: Request) -> Response:
-    sample, window = site.connection.latest(), site.connection.window()
-    statuses = [
-        status
-        for status in (sample.statuses if sample else [])
-        if status["role"] in ("log", "orchestrator")
-    ]
-    return site.render(
-        request,
-        "shards.html",
-        statuses=statuses,
-        facts=site.queries.log_facts(),
-        metrics=_log_metrics(window.of("log")) if sample else {},
-        rows={one["name"]: _shard_metrics(window.shards.of(one["name"])) for one in statuses},
-    )
+    window = site.connection.window()
+    statuses = [one for one in site.statuses if one["role"] in ("log", "orchestrator")]
+    with open_log(site.queries.place) as log:
+        return site.render(
+            request,
+            "shards.html",
+            statuses=statuses,
+            log=log,
+            epochs=log.epochs(),
+            metrics=_log_metrics(window.of("log")) if statuses else {},
+            rows={one["name"]: _shard_metrics(window.shards.of(one["name"])) for one in statuses},
+        )
 
 
 def operator_actions(site: Site, request: Request) -> Response:
-    return site.render(
-        request,
-        "acts.html",
-        found=site.queries.operator_actions(LIMIT_MAX),
-        shown=LIMIT_MAX,
-        pauses=site.queries.pauses(),
-    )
+    with open_log(site.queries.place) as log:
+        found, pauses = log.acts(limit=LIMIT_MAX), log.pauses().paused
+    return site.render(request, "acts.html", found=found, shown=LIMIT_MAX, pauses=pauses)
 
 
 ROUTES: dict[str, Callable[[Site, Request], Response]] = {
@@ -361,13 +353,12 @@ class FirstSeen:
     def dated(self, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
         found = list(alerts)
         with self._lock:
-            self._first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
-            dated = [
-                one
-                if one.since_ms
-                else one._replace(since_ms=self._first_ms[one.name], exact=False)
-                for one in found
-            ]
+            first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
+            self._first_ms = first_ms
+        dated = [
+            one if one.since_ms else one._replace(since_ms=first_ms[one.name], exact=False)
+            for one in found
+        ]
         return sorted(dated, key=lambda one: _SEVERITIES.index(one.severity))
 
 
@@ -377,14 +368,9 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
         name = rule.__name__
         if observed.actors or name in _RULES_WHILE_DOWN:
             for one in rule(observed):
-                yield Alert(
-                    f"{name} {_NUMBERS.sub('#', one.what)}",
-                    one.severity.value,
-                    one.what,
-                    one.do,
-                    _PAGES.get(name, ""),
-                    _began_ms(name, one.what, observed),
-                )
+                identity, link = f"{name} {_NUMBERS.sub('#', one.what)}", _PAGES.get(name, "")
+                since_ms = _began_ms(name, one.what, observed)
+                yield Alert(identity, one.severity.value, one.what, one.do, link, since_ms)
 
 
 def _headline(alerts: list[Alert]) -> str:
@@ -435,28 +421,26 @@ def code_marked(text: str) -> Markup:
 
 @cache
 def _templates() -> Environment:
+    templates = templates_of("raytx.orchestrator.console")
+    templates.globals["unknown"] = UNKNOWN
+    templates.filters.update(
+        iso=iso, duration=number_text.format_duration, number=number, plural=plural
+    )
+    templates.filters.update(redact=redact, code_marked=code_marked, remedy=remedy_of)
+    templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted)
+    return templates
+
+
+def templates_of(package: str) -> Environment:
     templates = Environment(
-        loader=PackageLoader("raytx.orchestrator.console"),
+        loader=PackageLoader(package),
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
         auto_reload=False,
     )
-    templates.globals["unknown"] = UNKNOWN
-    templates.filters.update(
-        iso=iso,
-        duration=format_duration,
-        pretty=lambda value: json.dumps(value, indent=2, ensure_ascii=False, default=str),
-        redact=redact,
-        code_marked=code_marked,
-        number=number,
-        remedy=remedy_of,
-        awaited=awaited,
-        lock=describe_lock,
-        quoted=quoted,
-        plural=plural,
-    )
+    templates.filters["pretty"] = partial(json.dumps, indent=2, ensure_ascii=False, default=str)
     return templates
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -20,16 +19,9 @@ from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.records import Pause, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.transaction_log.names import Names, correct_names, unknown_code_hint
-from raytx.orchestrator.transaction_log.queries import (
-    STATES,
-    Backlog,
-    TransactionQuery,
-    TransactionSummary,
-)
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.names import Names, correct_names
+from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.typed_times import parse_moment
 from raytx.orchestrator.values.redaction import redact
 
@@ -54,13 +46,6 @@ _DAYS_AGO = {"today": 0, "yesterday": 1}
 class Deployed(NamedTuple):
     sagas: dict[str, list[int]]
     services: list[str]
-
-
-class LogFacts(NamedTuple):
-    records: int
-    open: int
-    watermark_ms: int
-    epochs: dict[int, int]
 
 
 class Queries:
@@ -89,19 +74,13 @@ class Queries:
             record = self.place.record()
             return Deployed({}, record.services if record else [])
         sagas: dict[str, list[int]] = {}
-        for saga in app.sagas:
+        for saga in sorted(app.sagas, key=lambda one: (one.name, one.version)):
             sagas.setdefault(saga.name, []).append(saga.version)
-        return Deployed(
-            {name: sorted(sagas[name]) for name in sorted(sagas)},
-            [service.name for service in app.services],
-        )
+        return Deployed(sagas, list(app.by_service))
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
-        with self._log() as log:
+        with open_log(self.place) as log:
             return [_redacted(one) for one in log.find(query)]
-
-    def actions_for(self, filters: Filters) -> list[str]:
-        return [name for name in BULK_ACTIONS if self.matching(name, filters, limit=1)]
 
     def matching(self, action: str, filters: Filters, limit: int) -> list[str]:
         if filters.state in ("", "open"):
@@ -125,13 +104,9 @@ class Queries:
         found = {one.transaction: one for query in queries for one in self.find(query)}
         return [found[transaction] for transaction in sorted(found, reverse=True)[:limit]]
 
-    def search(self, text: str) -> list[str]:
-        with self._log() as log:
-            return log.named(text)
-
     def stored(self, transaction: str) -> StoredTransaction:
         """Return a transaction without redacting it, or raise E_UNKNOWN."""
-        with self._log() as log:
+        with open_log(self.place) as log:
             found = log.stored(transaction) if is_id(transaction) else None
         if found is None:
             raise DefiniteError(ErrorCode.UNKNOWN, "there is no such transaction")
@@ -142,36 +117,17 @@ class Queries:
         return next((one for one in found if isinstance(one, Flow)), None)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
-        with self._log() as log:
-            return correct_names(
-                query,
-                log,
-                lambda: Names(self.deployed().sagas or None, self.deployed().services or None),
-            )
-
-    def unknown_code_hint(self, code: str) -> str:
-        with self._log() as log:
-            return unknown_code_hint(code, log)
-
-    def operator_actions(self, limit: int) -> list[StoredAct]:
-        with self._log() as log:
-            return log.acts(limit=limit)
+        sagas, services = self.deployed()
+        with open_log(self.place) as log:
+            return correct_names(query, log, lambda: Names(sagas or None, services or None))
 
     def pauses(self) -> list[Pause]:
-        with self._log() as log:
+        with open_log(self.place) as log:
             return log.pauses().paused
 
     def summaries(self, transactions: Sequence[str]) -> dict[str, TransactionSummary]:
-        with self._log() as log:
+        with open_log(self.place) as log:
             return {one.transaction: _redacted(one) for one in map(log.lookup, transactions) if one}
-
-    def log_facts(self) -> LogFacts:
-        with self._log() as log:
-            return LogFacts(log.last_record, log.open_count(), log.watermark_ms, log.epochs())
-
-    def backlog(self, now_ms: int) -> Backlog:
-        with self._log() as log:
-            return log.backlog(now_ms)
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
         record = self.place.record()
@@ -179,11 +135,9 @@ class Queries:
             return observe(self.place, record, actors)
         # Files that no deployment has served yet
         now_ms = time.time_ns() // 1_000_000
-        backlog, losses = self.backlog(now_ms), self.place.losses()
-        return Observed(actors=actors, backlog=backlog, now_ms=now_ms, losses=losses)
-
-    def _log(self) -> closing[LogReader]:
-        return open_log(self.place)
+        with open_log(self.place) as log:
+            backlog = log.backlog(now_ms)
+        return Observed(actors=actors, backlog=backlog, now_ms=now_ms, losses=self.place.losses())
 
 
 def _redacted(one: TransactionSummary) -> TransactionSummary:
@@ -205,22 +159,17 @@ class Filters(NamedTuple):
     zone: str = ""
     # "yes" or "no"
     parked: str = ""
+    sleeping: str = ""
     # The last transaction of the page before
     after: str = ""
     limit: int = LIMIT_DEFAULT
-    # "yes" or "no"
-    sleeping: str = ""
 
     def query(self, limit: int) -> TransactionQuery:
+        names = ("state", "saga", "code", "service", "key", "after")
         return TransactionQuery(
-            state=self.state or None,
-            saga=self.saga or None,
-            code=self.code or None,
-            service=self.service or None,
-            key=self.key or None,
+            **{name: getattr(self, name) or None for name in names},
             parked=_CHOICES.get(self.parked),
             sleeping=_CHOICES.get(self.sleeping),
-            after=self.after or None,
             since_ms=_unix_ms("from", self.since, self.zone),
             until_ms=_unix_ms("to", self.until, self.zone, end_of_day=True),
             limit=limit,

@@ -3,13 +3,12 @@
 `Guard` checks every request before a page sees it, and adds security headers to every response.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import secrets
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import parse_qsl, quote, urlsplit
@@ -46,6 +45,7 @@ HEADERS = {
     "x-frame-options": "DENY",
 }
 _TOKEN_BYTES = 32
+_RENEW = "`raytx console --new-token`"
 _RELOAD_PAGE = """<!doctype html><html lang="en"><meta charset="utf-8">
 <meta http-equiv="refresh" content="0">
 <link rel="icon" href="/static/icon.svg"><title>raytx console</title>
@@ -73,26 +73,17 @@ class AccessToken:
             if self.is_new:
                 path.unlink(missing_ok=True)
                 # Creates it with mode 0600
-                file = REAL_FILES.open(path, create=True)
-                file.write(secrets.token_urlsafe(_TOKEN_BYTES).encode(), 0)
-                file.close()
+                with closing(REAL_FILES.open(path, create=True)) as file:
+                    file.write(secrets.token_urlsafe(_TOKEN_BYTES).encode(), 0)
             elif path.stat().st_mode & 0o077:
-                raise DefiniteError(
-                    ErrorCode.DATA_DIR,
-                    f"{path}: other users may read this token: replace it with "
-                    "`raytx console --new-token`",
-                )
+                raise _unusable(path, f"other users may read this token: replace it with {_RENEW}")
             self.text = path.read_text(encoding="ascii").strip()
         except (OSError, UnicodeDecodeError) as error:
-            raise DefiniteError(
-                ErrorCode.DATA_DIR,
-                f"{path}: the console's token cannot be read or written: {error}",
+            raise _unusable(
+                path, f"the console's token cannot be read or written: {error}"
             ) from None
         if len(self.text) < _TOKEN_BYTES:
-            raise DefiniteError(
-                ErrorCode.DATA_DIR,
-                f"{path}: the file has no token: create one with `raytx console --new-token`",
-            )
+            raise _unusable(path, f"the file has no token: create one with {_RENEW}")
 
     def matches(self, text: str) -> bool:
         return hmac.compare_digest(text.strip().encode(), self.text.encode())
@@ -272,18 +263,12 @@ async def _body(request: Request) -> bytes:
 
 def _parsed(body: bytes) -> QueryParams:
     try:
-        return QueryParams(
-            parse_qsl(
-                body.decode("ascii"),
-                keep_blank_values=True,
-                max_num_fields=FIELDS_MAX,
-                errors="strict",
-            )
-        )
+        text = body.decode("ascii")
+        fields = parse_qsl(text, keep_blank_values=True, max_num_fields=FIELDS_MAX, errors="strict")
     except ValueError:
-        raise RequestRefused(
-            400, "This form cannot be read.", "Go back, reload the page, and try again."
-        ) from None
+        remedy = "Go back, reload the page, and try again."
+        raise RequestRefused(400, "This form cannot be read.", remedy) from None
+    return QueryParams(fields)
 
 
 def _with_headers(request: Request, send: Send) -> Send:
@@ -297,3 +282,7 @@ def _with_headers(request: Request, send: Send) -> Send:
         await send(message)
 
     return send_with_headers
+
+
+def _unusable(path: Path, problem: str) -> DefiniteError:
+    return DefiniteError(ErrorCode.DATA_DIR, f"{path}: {problem}")

@@ -1,7 +1,6 @@
 """The console as a web application: its routes and error pages."""
 
 from functools import partial
-from typing import Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -20,7 +19,8 @@ from raytx.orchestrator.console.security import WRONG_HOST, Access, Guard, Reque
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.values.redaction import redact
 
-_STATUS_OF = {
+_PROBLEMS = {404: "There is no such page.", 405: "This address does not support that method."}
+_STATUS_OF: dict[str, int] = {
     ErrorCode.UNKNOWN: 404,
     ErrorCode.UNKNOWN_EVENT: 404,
     ErrorCode.UNREACHABLE: 503,
@@ -47,54 +47,33 @@ def build_site(queries: Queries, connection: Connection, access: Access) -> ASGI
         Route("/logout", actions.logout, methods=["POST"]),
         Mount("/static", StaticFiles(packages=[("raytx.orchestrator.console", "static")])),
     ]
-    handlers: dict[Any, Any] = {
-        RaytxError: partial(_raytx_error, site),
-        RequestRefused: partial(_refusal, site),
-        HTTPException: partial(_http_error, site),
-        500: partial(_bug, site),
-    }
-    pages = Starlette(routes=routes, exception_handlers=handlers)
-    return Guard(pages, access, partial(_refusal, site))
+    on_error = partial(_error_page, site)
+    handlers = dict.fromkeys((RaytxError, RequestRefused, HTTPException, Exception), on_error)
+    return Guard(Starlette(routes=routes, exception_handlers=handlers), access, on_error)
 
 
-def _problem(
-    site: Site, request: Request, status: int, problem: str, remedy: str, **more: Any
-) -> Response:
-    values = {"status": status, "problem": problem, "remedy": remedy, "code": "", **more}
-    return site.render(request, "problem.html", status, **values)
-
-
-def _refusal(site: Site, request: Request, refused: RequestRefused) -> Response:
-    # Under a wrong host name, a page of another site may be able to read the response
-    hidden: dict[str, Any] = {"may_read": False} if refused.status == WRONG_HOST else {}
-    return _problem(site, request, refused.status, refused.problem, refused.remedy, **hidden)
-
-
-def _raytx_error(site: Site, request: Request, error: RaytxError) -> Response:
-    status = _STATUS_OF.get(error.code, 400 if isinstance(error, DefiniteError) else 503)  # type: ignore[call-overload]
-    return _problem(
-        site, request, status, redact(error.message), remedy_of(error.code), code=error.code
-    )
-
-
-def _http_error(site: Site, request: Request, error: HTTPException) -> Response:
-    problems = {404: "There is no such page.", 405: "This address does not support that method."}
-    response = _problem(
-        site,
-        request,
-        error.status_code,
-        problems.get(error.status_code, str(error.detail)),
-        "Start from the overview.",
-    )
-    response.headers.update(error.headers or {})
+def _error_page(site: Site, request: Request, error: Exception) -> Response:
+    status, problem, remedy = _explained(error)
+    values = {"status": status, "problem": problem, "remedy": remedy}
+    values["code"] = error.code if isinstance(error, RaytxError) else ""
+    if status == WRONG_HOST:
+        # A page of another site may be able to read the response
+        values["may_read"] = False
+    response = site.render(request, "problem.html", status, **values)
+    if isinstance(error, HTTPException):
+        response.headers.update(error.headers or {})
     return response
 
 
-def _bug(site: Site, request: Request, _: Exception) -> Response:
-    return _problem(
-        site,
-        request,
-        500,
-        "This page failed because of a bug in the console.",
-        "Transactions are not affected. Please report the traceback in the console's terminal.",
-    )
+def _explained(error: Exception) -> tuple[int, str, str]:
+    """Return the HTTP status, the problem and the remedy."""
+    if isinstance(error, RequestRefused):
+        return error.status, error.problem, error.remedy
+    if isinstance(error, RaytxError):
+        status = _STATUS_OF.get(error.code, 400 if isinstance(error, DefiniteError) else 503)
+        return status, redact(error.message), remedy_of(error.code)
+    if isinstance(error, HTTPException):
+        problem = _PROBLEMS.get(error.status_code, str(error.detail))
+        return error.status_code, problem, "Start from the overview."
+    remedy = "Transactions are not affected. Please report the traceback in the console's terminal."
+    return 500, "This page failed because of a bug in the console.", remedy

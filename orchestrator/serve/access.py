@@ -1,7 +1,5 @@
 """Access to the HTTP API: the bearer token, allowed hosts and origins, and the path prefix."""
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Iterable
@@ -59,37 +57,30 @@ class HttpAccess:
             return
         kind, _, given = request.headers.get("authorization", "").partition(" ")
         if kind.lower() != "bearer" or not hmac.compare_digest(given.strip().encode(), self._token):
-            raise RequestError(
-                HTTPStatus.UNAUTHORIZED,
-                ErrorCode.UNAUTHORIZED,
-                "the token is missing or wrong: send the header Authorization: Bearer TOKEN",
-                "Authorization",
-            )
+            problem = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
+            raise _denied(HTTPStatus.UNAUTHORIZED, "Authorization", problem)
 
     def _check_origin(self, request: Request) -> None:
         """Refuse requests that a web site sends through a browser on this machine."""
-        host = request.headers.get("host", "")
+        host, origin = request.headers.get("host", ""), request.headers.get("origin")
         # DNS rebinding: the site's own name leads here
         if not self._any_host and not self._is_own(host):
-            raise RequestError(
-                WRONG_HOST,
-                ErrorCode.UNAUTHORIZED,
-                "this server has no token and does not know that host name: use its address, or "
-                "allow the name if it is its own",
-                "Host",
-            )
-        origin = request.headers.get("origin")
+            problem = "this server has no token and does not know that host name"
+            remedy = "use its address, or allow the name if it is its own"
+            raise _denied(WRONG_HOST, "Host", f"{problem}: {remedy}")
         if (
             origin is not None
             and origin not in self._origins
             and origin.partition("://")[2] != host
         ):
-            raise RequestError(
-                HTTPStatus.FORBIDDEN,
-                ErrorCode.UNAUTHORIZED,
-                "another web site sent this request: allow its origin, or give the server a token",
-                "Origin",
+            problem = (
+                "another web site sent this request: allow its origin, or give the server a token"
             )
+            raise _denied(HTTPStatus.FORBIDDEN, "Origin", problem)
+
+
+def _denied(status: int, header: str, problem: str) -> RequestError:
+    return RequestError(status, problem, header, ErrorCode.UNAUTHORIZED)
 
 
 def _checked_origin(origin: str, *, has_token: bool) -> str:

@@ -1,11 +1,9 @@
 """The HTTP API as an ASGI application: transactions, events, queries and snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
@@ -22,17 +20,9 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.client import json_forms
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
-from raytx.orchestrator.client.json_forms import (
-    event_models,
-    exact_event,
-    exact_request,
-    exact_requests,
-    json_answer,
-    json_snapshot,
-    needs_log,
-)
 from raytx.orchestrator.client.locate import named_directory
 from raytx.orchestrator.core import trace_context
 from raytx.orchestrator.core.flow import Flow
@@ -47,6 +37,7 @@ from raytx.orchestrator.errors import (
     config_error,
     unreachable_error,
 )
+from raytx.orchestrator.serve import requests
 from raytx.orchestrator.serve.access import HttpAccess, prefix_middleware
 from raytx.orchestrator.serve.documents import (
     COMMITTED,
@@ -62,21 +53,6 @@ from raytx.orchestrator.serve.documents import (
     problem,
 )
 from raytx.orchestrator.serve.openapi import ApiPages
-from raytx.orchestrator.serve.requests import (
-    EVENT_PARAMETERS,
-    INLINE_BYTES_MAX,
-    WAIT_S,
-    body_of,
-    deadline_of,
-    item_of,
-    json_of,
-    key_in_url,
-    key_of,
-    object_of,
-    queries_of,
-    wait_of,
-    wants_applied,
-)
 from raytx.orchestrator.serve.webhooks import Webhooks
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -115,14 +91,14 @@ def create_app(
     """Make the HTTP API of a deployment, as an ASGI application to run or to mount.
 
     Args:
-        client: of the deployment; the caller closes it.
+        client: a client of the deployment, which the caller must close.
         token: the bearer token that every request must have, at least 32 characters. Without one,
             only requests that name a loopback address are answered, or one of `allowed_hosts`. That
             keeps out web sites; where other machines reach the server, give a token.
         allowed_hosts: other host names that need no token; "*" = any.
         webhooks: the URL that gets the outcomes, by the saga's name; "*" = of all other sagas. They
             are sent while the application's lifespan runs.
-        webhook_secret: signs them: `whsec_` and at least 24 random bytes in base64.
+        webhook_secret: the webhooks' signing key: `whsec_` and at least 24 random bytes in base64.
         allowed_origins: web sites whose pages may call the API (CORS), such as
             "https://shop.example"; "*" = any, which needs a token.
         path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
@@ -150,16 +126,12 @@ def ray_serve_app(
     """Make the HTTP API a Ray Serve application, for `serve.run` or `serve run`.
 
     Every replica connects to the deployment by itself. With a data directory, it must run on a
-    machine that has the directory.
+    machine that has the directory. One replica sends the webhooks. The arguments that are not
+    described here are those of `create_app`.
 
     Args:
         data: the data directory, or a PostgreSQL URL.
         app: import path of the app, where nothing runs or ran on the directory.
-        token: as for `create_app`, like the next four.
-        allowed_hosts: see there.
-        webhooks: see there; one replica sends them.
-        webhook_secret: see there.
-        allowed_origins: see there.
         deployment: options of `serve.deployment`, such as `{"num_replicas": 2}`.
             `max_ongoing_requests` is 1,000 unless it is given here.
 
@@ -270,21 +242,19 @@ class HttpApi:
         return Route(path, answer, methods=[method])
 
     async def _submit(self, request: Request) -> Response:
-        name, key = request.path_params["saga"], key_of(request)
-        wait_s, deadline_ms = wait_of(request, WAIT_S), deadline_of(request)
-        until_applied, body = wants_applied(request), await body_of(request)
-        saga = self._client.deployment.app.saga(name)
-        read = partial(_input_of, saga, body)
-        data = await asyncio.to_thread(read) if len(body) > INLINE_BYTES_MAX else read()
+        name, key = request.path_params["saga"], requests.key_of(request)
+        wait_s, deadline_ms = (
+            requests.wait_of(request, requests.WAIT_S),
+            requests.deadline_of(request),
+        )
+        until_applied, body = requests.wants_applied(request), await requests.body_of(request)
+        saga, traceparent = self._client.deployment.app.saga(name), self._traceparent_of(request)
+        data = await requests.parsed(partial(_input_of, saga), body)
 
         async def submit(data: Any) -> Transaction:
             try:
                 handle = self._client.submit(
-                    name,
-                    data,
-                    key=key,
-                    deadline_ms=deadline_ms,
-                    traceparent=self._traceparent_of(request),
+                    name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent
                 )
             except DefiniteError as error:
                 raise _with_field(error, saga, data) from None
@@ -299,34 +269,40 @@ class HttpApi:
             if error.code != ErrorCode.KEY_CONFLICT or not (short := with_shortest_numbers(data)):
                 raise
             found = await submit(short)
-        return self._answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
+        return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
     async def _look_up(self, request: Request) -> Response:
-        identity, wait_s = _identity_of(request), wait_of(request, 0)
-        wait = _Wait(wait_s, partial(_find, identity), until_applied=wants_applied(request))
+        identity, wait_s = requests.identity_of(request), requests.wait_of(request, 0)
+        wait = _Wait(
+            wait_s, partial(_find, identity), until_applied=requests.wants_applied(request)
+        )
         found = await self._outcome(self._client.lookup(**identity), wait)
-        return self._answer(request, found, HTTPStatus.OK)
+        return _answer(request, found, HTTPStatus.OK)
 
     async def _cancel(self, request: Request) -> Response:
-        identity, wait_s = _identity_of(request), wait_of(request, WAIT_S)
+        identity, wait_s = requests.identity_of(request), requests.wait_of(request, requests.WAIT_S)
         handle = self._client.cancel(**identity)
         # The client keeps sending the cancel after this request has returned OPEN
         found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
-        return self._answer(request, found, HTTPStatus.OK)
+        return _answer(request, found, HTTPStatus.OK)
 
     async def _signal(self, request: Request) -> Response:
-        event, identity = request.path_params["event"], _identity_of(request, EVENT_PARAMETERS)
-        item, wait_ms = item_of(request), round(wait_of(request, 0) * 1000)
-        app, body = self._client.deployment.app, await object_of(request)
+        event, identity = (
+            request.path_params["event"],
+            requests.identity_of(request, requests.EVENT_PARAMETERS),
+        )
+        item, wait_ms = requests.item_of(request), round(requests.wait_of(request, 0) * 1000)
+        app, body = self._client.deployment.app, await requests.object_of(request)
         try:
-            models = event_models(app, event, None)
+            models = json_forms.event_models(app, event, None)
             if len(models) > 1:
-                models = event_models(app, event, await self._read_log(partial(_find, identity)))
+                models = json_forms.event_models(
+                    app, event, await self._read_log(partial(_find, identity))
+                )
             transaction = await self._client.signal(
                 event,
-                exact_event(event, models, body),
-                key=identity.get("key"),
-                transaction=identity.get("transaction"),
+                json_forms.exact_event(event, models, body),
+                **identity,
                 item=item,
                 wait_ms=wait_ms,
                 sender=SENDER,
@@ -336,39 +312,41 @@ class HttpApi:
             if error.code == ErrorCode.UNKNOWN_SAGA:
                 # The flow's version is not deployed: the request is right, and a retry may succeed
                 raise RequestError(
-                    HTTPStatus.SERVICE_UNAVAILABLE, error.code, error.message
+                    HTTPStatus.SERVICE_UNAVAILABLE, error.message, code=error.code
                 ) from None
-            raise (
-                misfit(error) if error.message.startswith(("event ", "item ")) else error
-            ) from None
+            is_in_body = error.message.startswith(("event ", "item "))
+            raise (misfit(error) if is_in_body else error) from None
         accepted = AcceptedEvent(transaction=transaction, event=event, item=item)
-        return self._answer(request, accepted, HTTPStatus.ACCEPTED)
+        return _answer(request, accepted, HTTPStatus.ACCEPTED)
 
     async def _query(self, request: Request) -> Response:
         service, name = request.path_params["service"], request.path_params["query"]
-        app, document = self._client.deployment.app, await object_of(request)
+        app, document = self._client.deployment.app, await requests.object_of(request)
         try:
-            data = exact_request(app, service, name, document)
+            data = json_forms.exact_request(app, service, name, document)
             answer = await self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
         except DefiniteError as error:
             if error.code == ErrorCode.INVALID_INPUT and error.message.startswith(
                 ("service: no ", f"service {service!r} has no ")
             ):
-                raise RequestError(HTTPStatus.NOT_FOUND, error.code, error.message) from None
+                raise RequestError(HTTPStatus.NOT_FOUND, error.message, code=error.code) from None
             raise misfit(error) from None
-        return _data_response(json_answer(app, service, name, answer))
+        return _data_response(json_forms.json_answer(app, service, name, answer))
 
     async def _snapshot(self, request: Request) -> Response:
-        app, given = self._client.deployment.app, queries_of(await object_of(request))
+        app, given = (
+            self._client.deployment.app,
+            requests.queries_of(await requests.object_of(request)),
+        )
         try:
-            queries = exact_requests(app, given)
+            queries = json_forms.exact_requests(app, given)
             found = await self._client.snapshot(queries, timeout_s=ANSWER_S_MAX)
         except DefiniteError as error:
             if error.code != ErrorCode.INVALID_INPUT:
                 raise
             status = HTTPStatus.UNPROCESSABLE_ENTITY
-            raise RequestError(status, error.code, error.message, "queries") from None
-        return _data_response(json_snapshot(app, queries, found))
+            raise RequestError(status, error.message, "queries", error.code) from None
+        return _data_response(json_forms.json_snapshot(app, queries, found))
 
     async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
         """Wait for the outcome; after the wait, return OPEN as soon as the transaction is durable.
@@ -429,7 +407,7 @@ class HttpApi:
 
     async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
         app, stored = self._client.deployment.app, None
-        if needs_log(app, saga, found):
+        if json_forms.needs_log(app, saga, found):
             stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
         return as_document(found, key, app, saga, stored)
 
@@ -456,12 +434,6 @@ class HttpApi:
                 logging.getLogger("raytx").warning("the log cannot be read: %s", redact(str(error)))
             raise unreachable_error("the transaction log cannot be read now: retry later") from None
 
-    def _answer(
-        self, request: Request, found: Transaction | AcceptedEvent, status: int
-    ) -> Response:
-        location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
-        return Response(encode(found), status, {"location": location}, "application/json")
-
     def _traceparent_of(self, request: Request) -> str | None:
         given = request.headers.get("traceparent")
         if not given or not self._client.deployment.settings.tracing:
@@ -469,12 +441,17 @@ class HttpApi:
         return given if trace_context.parse(given) is not None else None
 
 
+def _answer(request: Request, found: Transaction | AcceptedEvent, status: int) -> Response:
+    location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
+    return Response(encode(found), status, {"location": location}, "application/json")
+
+
 def _data_response(document: Any) -> Response:
     return Response(encode(document), media_type="application/json")
 
 
 def _input_of(saga: Saga, body: bytes) -> Any:
-    document = json_of(body)
+    document = requests.json_of(body)
     try:
         return fresh_context().run(exact_input, saga.input, document)
     except ValidationError as error:
@@ -486,7 +463,7 @@ def _input_of(saga: Saga, body: bytes) -> Any:
 
 def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
     if error.code == ErrorCode.INVALID_KEY:
-        return RequestError(HTTPStatus.BAD_REQUEST, error.code, error.message, KEY_HEADER)
+        return RequestError(HTTPStatus.BAD_REQUEST, error.message, KEY_HEADER, error.code)
     if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
         return error
     # The app's validators may raise anything
@@ -500,9 +477,7 @@ def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
 
 def _misfit(message: str, cause: ValidationError | None = None) -> RequestError:
     path = cause.errors(include_url=False)[0]["loc"] if cause else ()
-    return RequestError(
-        HTTPStatus.UNPROCESSABLE_ENTITY, ErrorCode.INVALID_INPUT, message, field_name(path)
-    )
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, message, field_name(path))
 
 
 def _finder(saga: Saga, key: str, data: Any) -> Find:
@@ -523,17 +498,7 @@ def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | No
     return log.by_key(identity["key"])
 
 
-def _identity_of(request: Request, *allowed: Collection[str]) -> dict[str, str]:
-    if "transaction" in request.path_params:
-        return {"transaction": request.path_params["transaction"]}
-    return {"key": key_in_url(request, *allowed)}
-
-
 async def _no_such_address(_: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
-    return problem(
-        error.status_code,
-        "",
-        "the HTTP API has no route for this path and method: see /docs",
-        headers=error.headers,
-    )
+    detail = "the HTTP API has no route for this path and method: see /docs"
+    return problem(error.status_code, "", detail, headers=error.headers)

@@ -174,17 +174,17 @@ def encode(document: Any) -> bytes:
     return _ENCODER.encode(document)
 
 
-def _as_text(value: Any) -> Any:
-    return REDACTED if isinstance(value, Secret) else str(value)
-
-
-_ENCODER = msgspec.json.Encoder(enc_hook=_as_text)
+_ENCODER = msgspec.json.Encoder(
+    enc_hook=lambda one: REDACTED if isinstance(one, Secret) else str(one)
+)
 
 
 class RequestError(DefiniteError):
     """A refused request, with its HTTP status and the header, parameter or field at fault."""
 
-    def __init__(self, status: int, code: str, message: str, field: str = "") -> None:
+    def __init__(
+        self, status: int, message: str, field: str = "", code: str = ErrorCode.INVALID_INPUT
+    ) -> None:
         super().__init__(code, message)
         self.status, self.field = status, field
 
@@ -195,7 +195,7 @@ def misfit(error: DefiniteError) -> DefiniteError:
         return error
     found = _IN_MODEL.match(error.message)
     field = found[1] or found[2] if found else "item" if error.message.startswith("item ") else ""
-    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.code, error.message, field)
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.message, field, error.code)
 
 
 async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
@@ -208,7 +208,7 @@ async def error_response(request: Request, error: RaytxError) -> Response:  # no
     """
     if error.code == ErrorCode.KEY_CONFLICT:
         # The app's key need not come from the header that the HTTP API would name
-        error = RequestError(HTTPStatus.CONFLICT, error.code, error.message, "key")
+        error = RequestError(HTTPStatus.CONFLICT, error.message, "key", error.code)
     return answer_to(error)
 
 

@@ -8,7 +8,6 @@ from functools import cached_property
 from typing import Any, Final
 
 import msgspec
-from jinja2 import Environment, PackageLoader, StrictUndefined
 from pydantic import BaseModel
 from pydantic.errors import PydanticUserError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, models_json_schema
@@ -19,6 +18,7 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 
 from raytx.actors.runtime.query import Query
 from raytx.actors.service import Service
+from raytx.orchestrator.console.pages import templates_of
 from raytx.orchestrator.console.security import HEADERS
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.flow import Flow
@@ -27,13 +27,8 @@ from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.serve.documents import (
-    KEY_HEADER,
-    AcceptedEvent,
-    Event,
-    Problem,
-    Transaction,
-)
+from raytx.orchestrator.serve import documents
+from raytx.orchestrator.serve.documents import KEY_HEADER
 from raytx.orchestrator.serve.requests import WAIT_S, WAIT_S_MAX
 from raytx.orchestrator.user_code import fresh_context
 
@@ -49,6 +44,24 @@ _INTRODUCTION: Final = (
     "Transactions across services: all steps of one are committed, or none is. Retry a request "
     f"that had no answer with the same {KEY_HEADER}: it joins the first one."
 )
+_SUBMIT_STATUSES: Final = {
+    "201": "Committed.",
+    "200": "Aborted: nothing has changed, and `code` says why.",
+    "202": "Not decided yet: look it up at Location. A flow that sleeps has `waiting`.",
+    "409": "The key belongs to another input or saga.",
+    "422": "The input is wrong; `field` says where.",
+    "429": "Overloaded: retry after Retry-After seconds.",
+    "503": "Unavailable: retry after Retry-After seconds.",
+}
+_LOOKUP_STATUSES: Final = {"200": "The transaction.", "404": "No transaction has this id or key."}
+_SIGNAL_STATUSES: Final = {
+    "202": "The event is durable.",
+    "404": "E_UNKNOWN: there is no such transaction yet. E_UNKNOWN_EVENT: its flow does not have "
+    "this event.",
+    "409": "The event was already accepted with another body.",
+    "410": "Too late: the wait has timed out, or the transaction is decided.",
+    "422": "The body is wrong; `field` says where.",
+}
 
 
 class ApiPages:
@@ -61,17 +74,11 @@ class ApiPages:
         return RedirectResponse("docs", 307)
 
     async def document(self, request: Request) -> Response:
-        return JSONResponse(self._document | _servers(request))
+        url = request.scope.get("root_path", "") or "/"
+        return JSONResponse(self._document | {"servers": [{"url": url}]})
 
     async def page(self, request: Request) -> Response:
-        templates = Environment(
-            loader=PackageLoader("raytx.orchestrator.serve"),
-            autoescape=True,
-            undefined=StrictUndefined,
-            trim_blocks=True,
-            lstrip_blocks=True,
-        )
-        templates.filters["pretty"] = lambda value: json.dumps(value, indent=2, ensure_ascii=False)
+        templates = templates_of("raytx.orchestrator.serve")
         base = request.url.replace(path=request.scope.get("root_path", ""), query="")
         text = templates.get_template("docs.html").render(
             document=self._document, base=base, key_header=KEY_HEADER
@@ -97,9 +104,8 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
         ],
         [query.answer for query in queries.values()],
     )
-    _, own = msgspec.json.schema_components(
-        (Transaction, Event, AcceptedEvent, Problem), ref_template=f"{_SCHEMAS}{_OWN}{{name}}"
-    )
+    kinds = (documents.Transaction, documents.Event, documents.AcceptedEvent, documents.Problem)
+    _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
     paths = {
         f"/v1/sagas/{name}/transactions": {"post": _submit(saga, models[saga.input, _IN])}
@@ -138,15 +144,9 @@ def _queries(app: App | None) -> dict[tuple[str, str], Query]:
 
 
 def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Schemas) -> Json:
-    by_id = [_parameter("transaction", "path", "The id.", type="string", pattern="^[0-9a-f]{32}$")]
-    by_key = [
-        _parameter(
-            "key",
-            "query",
-            "The idempotency key, percent-encoded: a space is %20, and a bare + is refused.",
-            type="string",
-        )
-    ]
+    about = "The idempotency key, percent-encoded: a space is %20, and a bare + is refused."
+    by_id = [_parameter("transaction", "path", "The id.", pattern="^[0-9a-f]{32}$")]
+    by_key = [_parameter("key", "query", about)]
     paths: Json = {}
     for path, parameters, how in (
         ("/v1/transactions/{transaction}", by_id, "by id"),
@@ -165,13 +165,8 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
 
 
 def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
-    item = _parameter(
-        "item",
-        "query",
-        "Distinguishes several events of one name.",
-        type="string",
-        maxLength=ITEM_CHARS_MAX,
-    )
+    about = "Distinguishes several events of one name."
+    item = _parameter("item", "query", about, maxLength=ITEM_CHARS_MAX)
     wait = _wait("How many seconds to retry while the transaction is unknown", 0)
     return {
         "summary": summary,
@@ -179,16 +174,7 @@ def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
         "waits for it, and sending the same body again succeeds.",
         "parameters": [*parameters, item, wait],
         "requestBody": _body(schema),
-        "responses": {"202": _response("The event is durable.", "AcceptedEvent")}
-        | _problems(
-            {
-                "404": "E_UNKNOWN: there is no such transaction yet. E_UNKNOWN_EVENT: its flow "
-                "does not have this event.",
-                "409": "The event was already accepted with another body.",
-                "410": "Too late: the wait has timed out, or the transaction is decided.",
-                "422": "The body is wrong; `field` says where.",
-            }
-        ),
+        "responses": _responses("AcceptedEvent", _SIGNAL_STATUSES),
     }
 
 
@@ -223,7 +209,7 @@ def _read(summary: str, description: str, request: Json, answer: Json, wrong: st
         "description": description,
         "parameters": [],
         "requestBody": _body(request),
-        "responses": {"200": found} | _problems({"422": wrong}),
+        "responses": {"200": found} | _responses("Problem", {"422": wrong}),
     }
 
 
@@ -233,32 +219,11 @@ def _submit(saga: Saga, schema: Json) -> Json:
         "header",
         f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
         "transaction.",
-        type="string",
     )
-    deadline = _parameter(
-        "deadline_ms",
-        "query",
-        f"Time until the decision; {saga.deadline_ms} by default.",
-        type="integer",
-        minimum=1,
-        maximum=DEADLINE_MS_MAX,
-    )
+    about = f"Time until the decision; {saga.deadline_ms} by default."
+    deadline = _integer("deadline_ms", about, 1, DEADLINE_MS_MAX)
     operation = _operation(f"Submit {saga.name}", [key, deadline, _until()], WAIT_S)
-    answers = {
-        "201": "Committed.",
-        "200": "Aborted: nothing has changed, and `code` says why.",
-        "202": "Not decided yet: look it up at Location. A flow that sleeps has `waiting`.",
-    }
-    operation["responses"] = {
-        status: _response(text, "Transaction") for status, text in answers.items()
-    } | _problems(
-        {
-            "409": "The key belongs to another input or saga.",
-            "422": "The input is wrong; `field` says where.",
-            "429": "Overloaded: retry after Retry-After seconds.",
-            "503": "Unavailable: retry after Retry-After seconds.",
-        }
-    )
+    operation["responses"] = _responses("Transaction", _SUBMIT_STATUSES)
     content: Json = {"schema": schema}
     # The saga may have no example, or one that JSON cannot show
     with suppress(RaytxError, ValueError):
@@ -273,8 +238,7 @@ def _operation(summary: str, parameters: list[Json], wait_s: int, description: s
         "summary": summary,
         "description": description,
         "parameters": [*parameters, _wait("How many seconds to wait for the outcome", wait_s)],
-        "responses": {"200": _response("The transaction.", "Transaction")}
-        | _problems({"404": "No transaction has this id or key."}),
+        "responses": _responses("Transaction", _LOOKUP_STATUSES),
     }
 
 
@@ -290,20 +254,19 @@ def _webhook() -> Json:
 
 
 def _wait(purpose: str, default_s: int) -> Json:
-    return _parameter(
-        "wait",
-        "query",
-        f"{purpose}, at most {WAIT_S_MAX}; {default_s} by default. The header "
-        "Prefer: wait=SECONDS does the same.",
-        type="integer",
-        minimum=0,
-        maximum=WAIT_S_MAX,
+    about = f"{purpose}, at most {WAIT_S_MAX}; {default_s} by default."
+    return _integer(
+        "wait", f"{about} The header Prefer: wait=SECONDS does the same.", 0, WAIT_S_MAX
     )
+
+
+def _integer(name: str, description: str, minimum: int, maximum: int) -> Json:
+    return _parameter(name, "query", description, type="integer", minimum=minimum, maximum=maximum)
 
 
 def _until() -> Json:
     description = "With applied, the wait also lasts until every service has applied the outcome."
-    return _parameter("until", "query", description, type="string", enum=["outcome", "applied"])
+    return _parameter("until", "query", description, enum=["outcome", "applied"])
 
 
 def _body(schema: Json) -> Json:
@@ -318,11 +281,6 @@ def _map(values: Json) -> Json:
     return {"type": "object", "additionalProperties": values}
 
 
-def _problems(by_status: Mapping[str, str]) -> Json:
-    texts = {**by_status, "default": "Any other refusal."}
-    return {status: _response(text, "Problem") for status, text in texts.items()}
-
-
 def _parameter(name: str, place: str, description: str, **schema: Any) -> Json:
     required = place == "path" or name in {KEY_HEADER, "key"}
     return {
@@ -330,21 +288,22 @@ def _parameter(name: str, place: str, description: str, **schema: Any) -> Json:
         "in": place,
         "required": required,
         "description": description,
-        "schema": schema,
+        "schema": {"type": "string", **schema},
     }
 
 
-def _response(description: str, document: str) -> Json:
-    kind = "application/problem+json" if document == "Problem" else "application/json"
-    return {"description": description, "content": {kind: {"schema": _reference(document)}}}
+def _responses(document: str, statuses: Mapping[str, str]) -> Json:
+    """Describe each status: a 2xx has this document, and any other a problem."""
+    success = {"application/json": {"schema": _reference(document)}}
+    failure = {"application/problem+json": {"schema": _reference("Problem")}}
+    return {
+        status: {"description": text, "content": success if status.startswith("2") else failure}
+        for status, text in {**statuses, "default": "Any other refusal."}.items()
+    }
 
 
 def _reference(document: str) -> Json:
     return {"$ref": f"{_SCHEMAS}{_OWN}{document}"}
-
-
-def _servers(request: Request) -> Json:
-    return {"servers": [{"url": request.scope.get("root_path", "") or "/"}]}
 
 
 def _model_schemas(

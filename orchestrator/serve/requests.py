@@ -5,7 +5,7 @@ import gzip
 import io
 import re
 import zlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
@@ -42,15 +42,22 @@ def key_of(request: Request) -> str:
         what = "is missing" if not given else "appears more than once"
         raise RequestError(
             HTTPStatus.BAD_REQUEST,
-            ErrorCode.INVALID_KEY,
             f"the header {KEY_HEADER} {what}: send one key that identifies the transaction, "
             "such as the order's number, and reuse it when you retry",
             KEY_HEADER,
+            ErrorCode.INVALID_KEY,
         )
     return _key(given[0].encode("latin-1"), KEY_HEADER)
 
 
-def key_in_url(request: Request, allowed: Collection[str] = _CANCEL_PARAMETERS) -> str:
+def identity_of(request: Request, allowed: Collection[str] = _CANCEL_PARAMETERS) -> dict[str, Any]:
+    """Return the transaction's id from the path, or else its key, as arguments for the client."""
+    if "transaction" in request.path_params:
+        return {"transaction": request.path_params["transaction"]}
+    return {"key": _key_in_url(request, allowed)}
+
+
+def _key_in_url(request: Request, allowed: Collection[str]) -> str:
     """The parameter `key`, which is the percent-encoded value of the header.
 
     A spelling that clients use for different keys is refused, since a POST must not guess.
@@ -109,32 +116,30 @@ def item_of(request: Request) -> str:
 
 
 async def object_of(request: Request) -> dict[str, Any]:
-    body = await body_of(request)
-    found = (
-        await asyncio.to_thread(json_of, body) if len(body) > INLINE_BYTES_MAX else json_of(body)
-    )
+    found = await parsed(json_of, await body_of(request))
     if not isinstance(found, dict):
         raise _invalid_body("", "must be a JSON object")
     return found
+
+
+async def parsed(parse: Callable[[bytes], Any], body: bytes) -> Any:
+    return await asyncio.to_thread(parse, body) if len(body) > INLINE_BYTES_MAX else parse(body)
 
 
 def queries_of(document: dict[str, Any]) -> dict[str, tuple[str, str, Any]]:
     queries = document.get("queries")
     if document.keys() != {"queries"} or not isinstance(queries, dict):
         raise _invalid_body("queries", 'write {"queries": {"NAME": QUERY, ...}}')
-    for label, one in queries.items():
-        match one:
-            case {"service": str(), "query": str(), **rest} if rest.keys() <= {"request"}:
-                if isinstance(rest.get("request", {}), dict):
-                    continue
-        raise _invalid_body(
-            field_name(["queries", label]),
-            'write {"service": "...", "query": "...", "request": {...}}',
-        )
-    return {
-        label: (one["service"], one["query"], one.get("request", {}))
-        for label, one in queries.items()
-    }
+    return {label: _query_of(label, one) for label, one in queries.items()}
+
+
+def _query_of(label: str, given: Any) -> tuple[str, str, Any]:
+    match given:
+        case {"service": str(service), "query": str(name), **rest} if rest.keys() <= {"request"}:
+            if isinstance(request := rest.get("request", {}), dict):
+                return service, name, request
+    form = '{"service": "...", "query": "...", "request": {...}}'
+    raise _invalid_body(field_name(["queries", label]), f"write {form}")
 
 
 async def body_of(request: Request) -> bytes:
@@ -145,9 +150,7 @@ async def body_of(request: Request) -> bytes:
             body = await _body(request)
     except TimeoutError:
         raise RequestError(
-            HTTPStatus.REQUEST_TIMEOUT,
-            ErrorCode.INVALID_INPUT,
-            f"the body did not arrive within {BODY_S_MAX} s",
+            HTTPStatus.REQUEST_TIMEOUT, f"the body did not arrive within {BODY_S_MAX} s"
         ) from None
     return await asyncio.to_thread(_decompressed, body) if is_gzip else body
 
@@ -162,7 +165,7 @@ def json_of(body: bytes) -> Any:
             problem = f"the body is compressed: send {ENCODING_HEADER}: gzip"
     except DefiniteError as error:
         problem = f"the body is not JSON: {error.message}"
-    raise RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_INPUT, problem)
+    raise RequestError(HTTPStatus.BAD_REQUEST, problem)
 
 
 def _key(value: bytes, field: str) -> str:
@@ -170,7 +173,7 @@ def _key(value: bytes, field: str) -> str:
         key = value.decode()
     except UnicodeDecodeError:
         raise RequestError(
-            HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, "the key is not UTF-8", field
+            HTTPStatus.BAD_REQUEST, "the key is not UTF-8", field, ErrorCode.INVALID_KEY
         ) from None
     if len(key) > 1 and key[0] == key[-1] == '"':
         return re.sub(r'\\(["\\])', r"\1", key[1:-1])
@@ -178,7 +181,7 @@ def _key(value: bytes, field: str) -> str:
 
 
 def _invalid_key(problem: str) -> RequestError:
-    return RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_KEY, f"key: {problem}", "key")
+    return RequestError(HTTPStatus.BAD_REQUEST, f"key: {problem}", "key", ErrorCode.INVALID_KEY)
 
 
 def _check_type(request: Request) -> None:
@@ -187,7 +190,6 @@ def _check_type(request: Request) -> None:
     if not is_json or ("charset" in parameters.lower() and not _UTF_8.search(parameters)):
         raise RequestError(
             HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-            ErrorCode.INVALID_INPUT,
             "the body must be JSON in UTF-8: send Content-Type: application/json",
             "Content-Type",
         )
@@ -199,7 +201,6 @@ def _is_gzip(request: Request) -> bool:
         return encoding.endswith("gzip")
     raise RequestError(
         HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-        ErrorCode.INVALID_INPUT,
         f"{ENCODING_HEADER} {clipped(encoding, ECHO_CHARS_MAX)!r} is not supported: send the body "
         "uncompressed, or as gzip",
         ENCODING_HEADER,
@@ -212,10 +213,7 @@ def _decompressed(body: bytes) -> bytes:
             content = stream.read(BODY_BYTES_MAX + 1)
     except (OSError, EOFError, zlib.error) as error:
         raise RequestError(
-            HTTPStatus.BAD_REQUEST,
-            ErrorCode.INVALID_INPUT,
-            f"the body is not valid gzip: {error}",
-            ENCODING_HEADER,
+            HTTPStatus.BAD_REQUEST, f"the body is not valid gzip: {error}", ENCODING_HEADER
         ) from None
     _check_size(len(content), "the decompressed body")
     return content
@@ -235,8 +233,8 @@ def _check_size(size: int, what: str) -> None:
     if size > BODY_BYTES_MAX:
         raise RequestError(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-            ErrorCode.TOO_LARGE,
             f"{what} is longer than {BODY_BYTES_MAX} bytes",
+            code=ErrorCode.TOO_LARGE,
         )
 
 
@@ -248,9 +246,9 @@ def _whole_number(name: str, text: str) -> int:
 
 def _invalid_parameter(name: str, problem: str) -> RequestError:
     message = f"the parameter {name} {problem}"
-    return RequestError(HTTPStatus.BAD_REQUEST, ErrorCode.INVALID_INPUT, message, name)
+    return RequestError(HTTPStatus.BAD_REQUEST, message, name)
 
 
 def _invalid_body(field: str, problem: str) -> RequestError:
     message = f"{field or 'the body'}: {problem}"
-    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, ErrorCode.INVALID_INPUT, message, field)
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, message, field)

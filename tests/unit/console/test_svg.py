@@ -30,7 +30,7 @@ def test_a_line_fills_its_plot_and_breaks_at_gaps():
     assert line.path.count("M") == 2
     assert line.path.endswith(f"L{WIDTH - RIGHT:.1f} {TOP:.1f}")
     assert line.path.startswith(f"M{LEFT:.1f} ")
-    assert line.last == 10.0
+    assert line.last == "10"
     assert [tick.label for tick in drawn.y_ticks] == ["0", "2.5", "5", "7.5", "10"]
     assert drawn.summary == "Rate, now, in /s: a 10"
 
@@ -69,10 +69,10 @@ def test_rates_and_percentiles_are_those_of_the_last_seconds():
     metrics.add(Sample(10_000, [shard_status(10_000, 1_000, slow=50)]))
     metrics.add(Sample(12_000, [shard_status(12_000, 1_200, slow=50)]))
     point = metrics.points()[-1]
-    assert point.committed == pytest.approx(100)
-    assert point.open == 7
-    assert point.p99_ms < 10
-    assert metrics.window().quantile("decide_ms", 0.99) == point.p99_ms
+    assert point.values["committed"] == pytest.approx(100)
+    assert point.values["open"] == 7
+    assert point.values["p99"] < 10
+    assert metrics.window().quantile("decide_ms", 0.99) == point.values["p99"]
 
 
 def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
@@ -89,7 +89,7 @@ def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
             ],
         )
     )
-    assert metrics.points()[-1].committed == pytest.approx(100 + 50)
+    assert metrics.points()[-1].values["committed"] == pytest.approx(100 + 50)
 
 
 def test_what_no_actor_reports_is_unknown_and_not_zero():
@@ -97,7 +97,11 @@ def test_what_no_actor_reports_is_unknown_and_not_zero():
     assert metrics.window().total("open") is None
     metrics.add(Sample(10_000, [{"name": "shard-0", "state": "unreachable"}]))
     point = metrics.points()[-1]
-    assert (point.committed, point.p50_ms, point.open) == (None, None, None)
+    assert (point.values["committed"], point.values["p50"], point.values["open"]) == (
+        None,
+        None,
+        None,
+    )
     assert metrics.window().total("open") is None
 
 

@@ -15,6 +15,7 @@ from raytx.orchestrator.core.messages import StepResult
 from raytx.orchestrator.core.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.serve import app as app_module
+from raytx.orchestrator.serve.requests import INLINE_BYTES_MAX
 from raytx.orchestrator.user_code import describe_failure
 from unit.serve import till
 from unit.serve.api import COMMITTED, ID, OPEN_ORDER, ORDERS, caller
@@ -26,7 +27,7 @@ async def pay(client, body):
     return await caller(client).post("/v1/sagas/pay/transactions", content=body, headers=HEADERS)
 
 
-@pytest.mark.parametrize("padding", [0, app_module.INLINE_BYTES_MAX])
+@pytest.mark.parametrize("padding", [0, INLINE_BYTES_MAX])
 @pytest.mark.parametrize("amount", ["1.234567890123456789", "99999999999999.99", "19.90"])
 async def test_numbers_keep_their_digits_and_results_have_their_json_form(amount, padding):
     answer = await pay(till.Client(), f'{{"amount": {amount}}}{" " * padding}')
