@@ -35,18 +35,10 @@ def examine_database(data: Path | str) -> list[Finding]:
 
 
 def judge(facts: Facts) -> list[Finding]:
-    checks = (
-        _version,
-        _rights,
-        _standby,
-        _lag,
-        _commits,
-        _fsync,
-        _snapshots,
-        _dead_rows,
-        _connections,
-    )
-    return [check(facts) for check in checks]
+    access = (_version, _rights)
+    durability = (_standby, _lag, _commits, _fsync)
+    load = (_snapshots, _dead_rows, _connections)
+    return [check(facts) for check in (*access, *durability, *load)]
 
 
 def _version(facts: Facts) -> Finding:

@@ -7,6 +7,7 @@ import fcntl
 import importlib
 import os
 import resource
+import shutil
 import socket
 import stat
 import sys
@@ -17,6 +18,7 @@ from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from itertools import islice
 from pathlib import Path
+from typing import IO
 
 import psutil
 
@@ -335,14 +337,13 @@ class Machine:
         return file_system_of(self.data)
 
     def free_bytes(self) -> int:
-        found = os.statvfs(self.place)
-        return found.f_bavail * found.f_frsize
+        return shutil.disk_usage(self.place).free
 
     def fsync_ms(self) -> list[float]:
         taken = []
         with self._scratch() as file:
             for _ in range(FSYNCS):
-                os.write(file, b"\0" * FSYNC_BYTES)
+                os.write(file.fileno(), b"\0" * FSYNC_BYTES)
                 began_ns = time.perf_counter_ns()
                 os.fsync(file)
                 taken.append((time.perf_counter_ns() - began_ns) / 1e6)
@@ -351,7 +352,7 @@ class Machine:
     def locks(self) -> bool:
         """Return whether a second flock of one file is refused; raises OSError without locks."""
         with self._scratch() as first:
-            second = os.open(f"/proc/self/fd/{first}", os.O_RDWR)
+            second = os.open(f"/proc/self/fd/{first.fileno()}", os.O_RDWR)
             try:
                 fcntl.flock(first, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -361,10 +362,8 @@ class Machine:
                 os.close(second)
         return False
 
-    @contextlib.contextmanager
-    def _scratch(self) -> Iterator[int]:
-        with tempfile.NamedTemporaryFile(dir=self.place, prefix=".raytx-doctor-") as file:
-            yield file.fileno()
+    def _scratch(self) -> IO[bytes]:
+        return tempfile.NamedTemporaryFile(dir=self.place, prefix=".raytx-doctor-")
 
     def mode(self) -> int | None:
         """Return the permission bits of the data directory; None if it does not exist."""
@@ -374,22 +373,15 @@ class Machine:
         return self.data.is_dir() or not self.data.exists()
 
     def readable_by_others(self) -> list[str]:
-        if not self.data.is_dir():
-            return []
-        found = (
-            path for path in self.data.rglob("*") if path.is_file() and path.stat().st_mode & 0o077
-        )
+        found = (path for path in self._files() if path.stat().st_mode & 0o077)
         return [str(path.relative_to(self.data)) for path in islice(found, 10)]
 
+    def _files(self) -> Iterator[Path]:
+        return filter(Path.is_file, self.data.rglob("*"))
+
     def not_mine(self) -> list[str]:
-        if not self.data.is_dir():
-            return []
-        found = (
-            path
-            for path in (self.data, *self.data.rglob("*"))
-            if path.lstat().st_uid != os.geteuid()
-        )
-        return [str(path) for path in islice(found, 10)]
+        paths = (self.data, *self.data.rglob("*")) if self.data.is_dir() else ()
+        return [str(path) for path in paths if path.lstat().st_uid != os.geteuid()]
 
     def clock(self) -> tuple[float, float]:
         """Return how far the wall clock ran ahead of the monotonic one, and the ms that passed."""
@@ -403,12 +395,7 @@ class Machine:
 
     def newest_ms(self) -> int | None:
         """Return when a file of the data directory last changed, Unix ms; None without files."""
-        if not self.data.is_dir():
-            return None
-        return max(
-            (int(path.stat().st_mtime * 1_000) for path in self.data.rglob("*") if path.is_file()),
-            default=None,
-        )
+        return max((int(path.stat().st_mtime * 1_000) for path in self._files()), default=None)
 
     def open_files(self) -> int:
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -35,7 +35,10 @@ def _metric(kind: Type, name: str, about: str, *labels: str) -> Metric:
     return Metric(name, kind, about, labels)
 
 
-_counter, _gauge, _histogram = (partial(_metric, kind) for kind in Type)
+_counter = partial(_metric, Type.COUNTER)
+_gauge = partial(_metric, Type.GAUGE)
+_histogram = partial(_metric, Type.HISTOGRAM)
+
 _SHARD = (
     _counter(
         "transactions",
