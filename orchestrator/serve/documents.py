@@ -154,6 +154,7 @@ def as_document(
     if isinstance(found, Waiting):
         fields |= {"status": OPEN, "waiting": Wait(**fields["waiting"])}
     else:
+        key = key or found.key
         fields["attempts"] = found.attempts
         if reveals_server(found.code, found.message):
             meaning = CATALOGUE[ErrorCode(found.code)].meaning
