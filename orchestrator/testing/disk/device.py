@@ -171,11 +171,11 @@ class Device:
         self.resources.append(handle)
         return handle
 
-    def close(self, resource: Resource) -> None:
+    def close(self, handle: Resource) -> None:
         """Close a file or release a lock."""
-        resource.kill()
-        if resource in self.resources:
-            self.resources.remove(resource)
+        handle.kill()
+        if handle in self.resources:
+            self.resources.remove(handle)
 
     def write(self, handle: Handle, data: bytes, offset: int) -> None:
         """Write to the page cache."""

@@ -79,7 +79,8 @@ class SimulatedCluster(Network):
 
     def app_errors(self) -> list[str]:
         """Return the errors for which the log has parked steps and flows."""
-        held = self.stores.read_log().held().values()
+        log = self.served_log()
+        held = log.held().values() if log else ()
         return [describe_error(one) for stored in held for one in stored.parked if one.code]
 
     def explained(self, failure: str) -> str:
