@@ -109,13 +109,14 @@ class SimulatedLog(SimulatedProcess, LogProcess):
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:
                 self._check_fence(request.call, reply)
+                # A reply that would be too large answers only the first records
                 records = [item.record for item in append.records]
                 for observe in self.cluster.on_stored:
-                    observe(list(zip(records, reply.results, strict=True)))
+                    observe(list(zip(records, reply.results, strict=False)))
         return "answer"
 
     def _check_fence(self, call: Call, reply: AppendReply) -> None:
-        for superseded, result in zip(self._superseded[call], reply.results, strict=True):
+        for superseded, result in zip(self._superseded[call], reply.results, strict=False):
             if superseded and result.status is not AppendStatus.FENCED:
                 self.cluster.violation(
                     "F", f"the log accepts a record of {call.caller} with a superseded epoch"

@@ -39,6 +39,7 @@ from raytx.orchestrator.testing.simulation.storage import InitialState
 from raytx.orchestrator.testing.simulation.waits import EventSender
 from raytx.orchestrator.testing.simulation.workload import Workload, flows_of, snapshot_queries
 from raytx.orchestrator.testing.simulation.world import ViolationError
+from raytx.orchestrator.transaction_log import store as log_store
 from raytx.orchestrator.transaction_log import watermark
 
 # Simulated time: a transaction that has not ended by then never will.
@@ -59,6 +60,7 @@ _SMALL_LIMITS = (
     (log_load, "BATCH_MAX", 1),
     (recovery, "BATCH_MAX", 1),
     (sleepers, "BATCH_MAX", 1),
+    (log_store, "REPLY_BYTES_MAX", 1),
     (watermark, "ENDED_EXEMPT_MAX", 0),
     (actor, "INQUIRIES_MAX", 2),
     (actor, "RECOVERED_MAX", 1),
