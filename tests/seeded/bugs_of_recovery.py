@@ -207,6 +207,7 @@ ANSWERS: Final = (
     ),
 )
 
+_APPEND = "raytx.orchestrator.shard.log_append:Appender._append"
 _DURABLE = "raytx.orchestrator.shard.log_append:Appender._durable"
 APPENDS: Final = (
     Bug(
@@ -234,6 +235,8 @@ APPENDS: Final = (
                 "await asyncio.sleep(delay_s); self._sequence -= 1",
             ),
             Edit(_DURABLE, "if not reply.dropped:", "if True:"),
+            # Otherwise the records would be sent again, as those of a shortened reply are
+            Edit(_APPEND, "self._queue[:0] = sent[len(reply.results) :]", "pass"),
         ),
     ),
     Bug(
