@@ -138,7 +138,8 @@ class Appender:
         sent = [one.record for one in records]
         # The log answers only the first records if their stored transactions are large
         self._queue[:0] = sent[len(reply.results) :]
-        self._deliver([*zip(sent, reply.results, strict=False), *fenced], reply)
+        answered = zip(sent[: len(reply.results)], reply.results, strict=True)
+        self._deliver([*answered, *fenced], reply)
 
     async def _durable(self, records: list[EpochRecord]) -> AppendReply:
         delay_s = RETRY_S_MIN
