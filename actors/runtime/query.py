@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -108,14 +109,18 @@ class Queries(dict[str, Query]):
 def bind_queries(service: object) -> Queries:
     queries, cls = Queries(), type(service)
     for name in names_after(cls, "query_"):
-        method = f"query_{name}"
         try:
-            check_state_method(cls, method)
-            models = models_of(cls, method, "answer", (Refused,))
-            queries[name] = Query(name, *models, getattr(service, method))
+            queries[name] = Query(name, *_models(cls, name), getattr(service, f"query_{name}"))
         except DefiniteError as error:
             queries.misfits[name] = error
     return queries
+
+
+@lru_cache(maxsize=256)
+def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
+    """Check a query's signature; cached, since `raytx test` starts a service thousands of times."""
+    check_state_method(cls, f"query_{name}")
+    return models_of(cls, f"query_{name}", "answer", (Refused,))
 
 
 def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
