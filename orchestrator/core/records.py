@@ -267,13 +267,15 @@ class StoredTransaction(Wire, frozen=True):
     resolved: list[Resolved] = []  # noqa: RUF012
     # The latest record of each step that waits
     waits: list[Parked] = []  # noqa: RUF012
-    # Reliable only in a `TakeReply`: it began before a failover or restore that may have lost data
+    # In the answer to a take or a `Woken`: a failover or restore may have lost its decision
     predates_loss: bool = False
     # Set if and only if `begun.is_flow`
     flow: FlowRecords | None = None
     # Only in the answer to a `LoadRequest`: the log's sequence at the time, see `Position`. A
     # fenced shard can learn its successor's decisions this way
     stamp: int = 0
+    # Only in the answer to a `Woken`: an operator has retried it after an E_FAILOVER
+    retried_after_loss: bool = False
 
 
 class AppendStatus(IntEnum):

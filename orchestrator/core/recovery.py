@@ -305,6 +305,8 @@ class Recovery:
             txn.decision_may_be_lost = True
             self._protocol.hold_lost_decision(txn)
             return PendingRecovery(txn, stored)
+        # A retry may commit but not abort, also after the flow has slept again
+        txn.decision_may_be_lost = stored.retried_after_loss and stored.decided is None
         # The mark is a record, so `recoveries` counts the crashes since the trial began
         is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
         if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:

@@ -397,7 +397,8 @@ class Batch:
 
     def _woken_result(self, txn: str, stage: int) -> AppendResult:
         may_be_lost = _earliest_wake_ms(self._flows[txn], stage) < self._loss_ms
-        stored = replace(self._load(txn), predates_loss=may_be_lost)
+        is_retried = txn in self._stored and self._stored[txn].predates_loss
+        stored = replace(self._load(txn), predates_loss=may_be_lost, retried_after_loss=is_retried)
         return AppendResult(AppendStatus.STORED, stored=stored)
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, step, wait
-from raytx.orchestrator.core.records import Ended, Woken
+from raytx.orchestrator.core.records import Ended, Parked, Woken
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.transaction_log.append import EVENTS_MAX
@@ -48,6 +48,15 @@ def test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it(log) -> None
     assert first == again
     assert first.stored.flow.wakes == [Woken(txn, 1, NOW, by_event=True)]
     assert (log.take().open, log.due()) == ([first.stored], [])
+
+
+def test_a_wake_says_whether_a_failover_has_parked_the_flow_before(log) -> None:
+    retried, other = log.flow(), log.flow()
+    log.append(Parked(retried, "", "E_FAILOVER", "why", NOW), Parked(retried, "", "", "", NOW))
+    log.append(wait(retried), wait(other), event(retried), event(other))
+    woken = [one.stored for one in log.append(Woken(retried, 0, NOW), Woken(other, 0, NOW))]
+    assert [one.retried_after_loss for one in woken] == [True, False]
+    assert not any(one.predates_loss for one in woken)
 
 
 def test_the_first_event_wins_even_after_the_end(log) -> None:

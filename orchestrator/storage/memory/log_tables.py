@@ -18,6 +18,7 @@ from raytx.orchestrator.core.records import (
     State,
     StoredTransaction,
 )
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
 from raytx.orchestrator.storage.tables import (
@@ -145,8 +146,10 @@ class LogContents(Contents):
             if type(record) is Parked and record.is_wait:
                 self._set_step(txn, "waits", record.step, [record] if record.message else [])
             elif type(record) is not Act:
-                parks = type(record) is Parked and record.code
-                self._set_step(txn, "parked", record.step, [record] if parks else [])
+                code = record.code if type(record) is Parked else ""
+                self._set_step(txn, "parked", record.step, [record] if code else [])
+                if code == ErrorCode.FAILOVER:
+                    self._update(txn, predates_loss=True)
         for txn, step, sequence, _ in sorted(changes.resolutions, key=lambda row: row[2]):
             self._set_step(txn, "resolved", step, [records[sequence]])
         for txn, step in changes.settled:
