@@ -196,6 +196,11 @@ BY_TEST: Final = (
         "woken_names_round",
         "test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it",
         Edit(f"{_APPEND}:Batch._wake", "record.stage != transaction.stages - 1 or", ""),
+        Edit(
+            f"{_APPEND}:Batch._wake",
+            "transaction.has_slept = True",
+            "transaction.has_slept = True; record = replace(record, stage=transaction.stages - 1)",
+        ),
     ),
     _bug(
         "a timeout closes an event for good",
