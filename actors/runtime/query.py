@@ -107,7 +107,8 @@ class Queries(dict[str, Query]):
 
 
 def bind_queries(service: object) -> Queries:
-    queries, cls = Queries(), type(service)
+    queries = Queries()
+    cls: type = type(service)
     for name in names_after(cls, "query_"):
         try:
             queries[name] = Query(name, *_models(cls, name), getattr(service, f"query_{name}"))
