@@ -10,7 +10,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.operation import Refused, check_state_method, models_of, names_after
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
@@ -37,7 +37,7 @@ class Query:
             problem = "it is nested too deeply"
         except (msgspec.DecodeError, ValueError) as error:
             problem = f"it is not msgpack: {error}"
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"{self.name}: {problem}")
+        raise invalid_input(f"{self.name}: {problem}")
 
     def ask(self, state: State, request: BaseModel) -> tuple[Any, bytes]:
         """Run the query; returns its answer, and that encoded (b"" of a `Refused`).
@@ -136,7 +136,5 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
         if isinstance(queries, Queries) and name in queries.misfits:
             raise queries.misfits[name]
         known = f"it has {', '.join(queries)}" if queries else "it has none"
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"service {service!r} has no query {name!r}: {known}"
-        )
+        raise invalid_input(f"service {service!r} has no query {name!r}: {known}")
     return found

@@ -13,7 +13,7 @@ from raytx.orchestrator.core.ids import KEY_BYTES_MAX
 from raytx.orchestrator.core.messages import SubmitRequest
 from raytx.orchestrator.core.records import Pause, Pauses
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, has_control_characters
 
 # Nobody knows when an operator resumes what is paused
@@ -68,17 +68,13 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
         )
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, "traceparent: is not a W3C Trace Context traceparent"
-        )
+        raise invalid_input("traceparent: is not a W3C Trace Context traceparent")
     try:
         data = saga.decode_input(request.input)
     except DefiniteError:
         raise
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"{saga.name}: validation raised {type(error).__name__}"
-        ) from None
+        raise invalid_input(f"{saga.name}: validation raised {type(error).__name__}") from None
     return saga, data, saga.business_key_of(data)
 
 
@@ -104,9 +100,8 @@ def check_deadline(duration_ms: object) -> None:
         DefiniteError: E_INVALID_INPUT.
     """
     if type(duration_ms) is not int or not 0 <= duration_ms <= DEADLINE_MS_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"deadline_ms: must be a whole number from 1 to {DEADLINE_MS_MAX}, got {duration_ms!r}",
+        raise invalid_input(
+            f"deadline_ms: must be a whole number from 1 to {DEADLINE_MS_MAX}, got {duration_ms!r}"
         )
 
 

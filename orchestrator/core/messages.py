@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 
 SCHEMA_VERSION = 1
 
@@ -379,9 +379,7 @@ def decode_batch(decoder: msgspec.msgpack.Decoder[B], payload: bytes) -> B:
     try:
         batch = decoder.decode(payload)
     except msgspec.DecodeError as error:
-        raise DefiniteError(ErrorCode.INVALID_INPUT, f"not a batch of messages: {error}") from None
+        raise invalid_input(f"not a batch of messages: {error}") from None
     if batch.schema != SCHEMA_VERSION:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"a batch of schema {batch.schema}; this is {SCHEMA_VERSION}"
-        )
+        raise invalid_input(f"a batch of schema {batch.schema}; this is {SCHEMA_VERSION}")
     return batch

@@ -16,7 +16,7 @@ from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
 from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     BUSINESS_KEY_CHARS_MAX,
     NESTING_MAX,
@@ -375,9 +375,7 @@ class Saga:
             raise self._too_deep() from None
         except (TypeError, ValueError, OverflowError) as error:
             # ValueError includes UnicodeEncodeError, for half of a surrogate pair
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"{self.name}: {type(error).__name__}: {error}"
-            ) from None
+            raise invalid_input(f"{self.name}: {type(error).__name__}: {error}") from None
         if len(payload) > INPUT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
@@ -406,9 +404,8 @@ class Saga:
         except BaseException as error:
             if not is_app_error(error):
                 raise
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
-                f"{self.name}: its business_key function raised {describe_failure(error)}",
+            raise invalid_input(
+                f"{self.name}: its business_key function raised {describe_failure(error)}"
             ) from None
 
     def decode_input(self, payload: bytes) -> BaseModel:
@@ -427,9 +424,7 @@ class Saga:
         except RecursionError:
             raise self._too_deep() from None
         except (msgspec.DecodeError, ValueError) as error:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"{self.name}: the input is not msgpack: {error}"
-            ) from None
+            raise invalid_input(f"{self.name}: the input is not msgpack: {error}") from None
         if self.open_ended and is_deeper(data):
             raise self._too_deep()
         try:
@@ -448,10 +443,10 @@ class Saga:
         try:
             check_unchanged(model, self.decode_input(payload))
         except ValueError as error:
-            raise DefiniteError(ErrorCode.INVALID_INPUT, f"{self.name}: {error}") from None
+            raise invalid_input(f"{self.name}: {error}") from None
 
     def _misfit(self, error: ValidationError) -> DefiniteError:
-        return DefiniteError(ErrorCode.INVALID_INPUT, f"{self.name}: {describe(error)}")
+        return invalid_input(f"{self.name}: {describe(error)}")
 
     def _check_depth(self, payload: bytes) -> None:
         try:
@@ -462,10 +457,7 @@ class Saga:
             raise self._too_deep()
 
     def _too_deep(self) -> DefiniteError:
-        return DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"{self.name}: the input is nested deeper than {NESTING_MAX} levels",
-        )
+        return invalid_input(f"{self.name}: the input is nested deeper than {NESTING_MAX} levels")
 
 
 def in_ms(duration: int | timedelta) -> int:

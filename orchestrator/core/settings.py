@@ -13,7 +13,7 @@ from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.flow_control import FlowControlPolicy
 from raytx.orchestrator.core.saga import decode_plain, describe
 from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 
 PROTOCOL_VERSION = 1
 Probability = Annotated[float, Field(ge=0, le=1)]
@@ -225,4 +225,4 @@ def make_settings(**values: Any) -> Settings:
     try:
         return Settings.model_validate(values)
     except ValidationError as error:
-        raise DefiniteError(ErrorCode.CONFIG, describe(error)) from None
+        raise config_error(describe(error)) from None

@@ -25,7 +25,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.saga import Saga, decode_plain
 from raytx.orchestrator.core.tx import check_item
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     ECHO_CHARS_MAX,
     EVENT_BYTES_MAX,
@@ -82,7 +82,7 @@ class Signals:
         if records is None:
             raise _not_a_flow(begun)
         if problem := check_item(request.item):
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         if len(request.body) > EVENT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
@@ -106,9 +106,7 @@ class Signals:
         try:
             data = decode_plain(request.body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, f"event {event.name}: its body is not msgpack: {error}"
-            ) from None
+            raise invalid_input(f"event {event.name}: its body is not msgpack: {error}") from None
         return event.encode(data)
 
 

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.records import StepAnswer
 from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.core.saga import NAME
 from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site, unfinished
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
     EVENT_BYTES_MAX,
@@ -155,7 +155,7 @@ class Event(Generic[BodyT]):
             payload, _ = run(codec_of(self.model).encode, run(encoded_reader(self.model), body))
         except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
             problem = describe(error) if isinstance(error, ValidationError) else clipped(str(error))
-            raise DefiniteError(ErrorCode.INVALID_INPUT, f"event {self.name}: {problem}") from None
+            raise invalid_input(f"event {self.name}: {problem}") from None
         if len(payload) > EVENT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,

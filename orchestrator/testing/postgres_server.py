@@ -15,7 +15,7 @@ from typing import Any, Self
 
 import psutil
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 # The database's superuser
@@ -44,10 +44,9 @@ class PostgresServer:
     def __init__(self, scratch: str = "", *, empty: bool = False, **settings: str) -> None:
         programs = find_programs()
         if programs is None:
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 "no PostgreSQL server is installed: install the package postgresql, or put its "
-                "initdb on the PATH",
+                "initdb on the PATH"
             )
         self._programs, self._empty = programs, empty
         self._held: list[psutil.Process] = []
@@ -164,7 +163,7 @@ class PostgresServer:
             **self._account,
         )
         if done.returncode:
-            raise DefiniteError(ErrorCode.CONFIG, f"{program} failed: {done.stderr.strip()}")
+            raise config_error(f"{program} failed: {done.stderr.strip()}")
 
 
 def url_of_all(*servers: PostgresServer) -> str:
@@ -185,7 +184,7 @@ def _wait(is_done: Callable[[], object], what: str) -> None:
     end_s = time.monotonic() + START_S_MAX
     while not is_done():
         if time.monotonic() > end_s:
-            raise DefiniteError(ErrorCode.CONFIG, f"PostgreSQL did not {what}")
+            raise config_error(f"PostgreSQL did not {what}")
         time.sleep(POLL_S)
 
 

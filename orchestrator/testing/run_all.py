@@ -21,7 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.participant import refuse_own_tables
@@ -137,16 +137,15 @@ def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
     except Exception as error:
         if failed_in_app(error):
             text = f"{plan.target!r} fails when it is imported: {describe_failure(error)}"
-            raise DefiniteError(ErrorCode.CONFIG, text) from error
+            raise config_error(text) from error
         text = import_error_message(plan.target, error, "package.module:saga or package.module:app")
-        raise DefiniteError(ErrorCode.CONFIG, text) from None
+        raise config_error(text) from None
     if isinstance(found, App):
         names = [saga.name for saga in found.sagas if saga.example is not None]
         return found, plan.target, list(dict.fromkeys(names))
     if not isinstance(found, Saga):
-        raise DefiniteError(
-            ErrorCode.CONFIG,
-            f"{plan.target!r} is a {type(found).__name__}, neither a Saga nor an App",
+        raise config_error(
+            f"{plan.target!r} is a {type(found).__name__}, neither a Saga nor an App"
         )
     path = plan.app or _app_with(module, found)
     return load_app(path), path, [found.name]
@@ -224,9 +223,7 @@ def _check_database_options(plan: Plan, app: App) -> None:
             "in a scratch database on that server",
         )
     if plan.schema is not None and not any(service.has_own_tables for service in app.services):
-        raise DefiniteError(
-            ErrorCode.CONFIG, "--schema: the app has no SqlService: omit the option"
-        )
+        raise config_error("--schema: the app has no SqlService: omit the option")
 
 
 def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractReport]:
@@ -328,10 +325,9 @@ def _app_with(module: Any, saga: Saga) -> str:
     for name, value in vars(module).items():
         if isinstance(value, App) and saga in value.sagas:
             return f"{module.__name__}:{name}"
-    raise DefiniteError(
-        ErrorCode.CONFIG,
+    raise config_error(
         f"{module.__name__} has no App with the saga {saga.name!r}: "
-        "name the app with --app MODULE:ATTRIBUTE",
+        "name the app with --app MODULE:ATTRIBUTE"
     )
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.storage.postgres.app_transaction import (
@@ -296,9 +296,8 @@ def drop_scratch(server: DatabaseUrl, statement: str) -> None:
         with closing(Connection(server, "test")) as connection:
             connection.script(statement)
     except psycopg.Error as error:
-        raise IndefiniteError(
-            ErrorCode.UNREACHABLE,
-            f"{server.text}: {describe(error)}; remove the scratch data with {statement}",
+        raise unreachable_error(
+            f"{server.text}: {describe(error)}; remove the scratch data with {statement}"
         ) from error
 
 
@@ -308,10 +307,9 @@ def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
         if not connection.value(
             "SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user"
         ):
-            raise DefiniteError(
-                ErrorCode.CONFIG,
+            raise config_error(
                 f"--postgres: {server.text}: the role may not create a scratch database: "
-                "give it CREATEDB, or name another server",
+                "give it CREATEDB, or name another server"
             )
         # A run that was killed could not drop its database
         for (abandoned,) in connection.rows(_ABANDONED):
@@ -352,7 +350,7 @@ def _run_script(connection: Connection, script: str, schema: Path) -> None:
 
 
 def _schema_error(schema: Path, problem: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.CONFIG, f"--schema {schema}: {problem}")
+    return config_error(f"--schema {schema}: {problem}")
 
 
 def _label(table: str, values: dict[str, Any]) -> str:

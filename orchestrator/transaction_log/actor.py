@@ -21,7 +21,7 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
     TakeRequest,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
 from raytx.orchestrator.storage.engines import place_at
@@ -141,9 +141,7 @@ class TransactionLog(Actor):
         _check_schema(request.schema)
         for item in request.records:
             if not is_id(item.record.transaction):
-                raise DefiniteError(
-                    ErrorCode.INVALID_INPUT, f"{item.record.transaction!r} is no transaction id"
-                )
+                raise invalid_input(f"{item.record.transaction!r} is no transaction id")
         return msgspec.msgpack.encode(await (await self._serving()).append(request))
 
     async def take(self, payload: bytes) -> bytes:
@@ -203,9 +201,7 @@ class TransactionLog(Actor):
         """Store an `Act` that pauses or resumes; the reply says whether anything changed."""
         act = _ACT.decode(payload)
         if act.kind not in (ActKind.PAUSE, ActKind.RESUME) or bool(act.saga) is bool(act.service):
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, "name either a saga or a service to pause or to resume"
-            )
+            raise invalid_input("name either a saga or a service to pause or to resume")
         changed = await (await self._serving()).call(
             lambda store: store.pause(act, self._process.wall_ms())
         )
@@ -363,7 +359,6 @@ class TransactionLog(Actor):
 
 def _check_schema(schema: int) -> None:
     if schema > RECORD_SCHEMA:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"schema {schema} is newer than this log's {RECORD_SCHEMA}: upgrade the log first",
+        raise invalid_input(
+            f"schema {schema} is newer than this log's {RECORD_SCHEMA}: upgrade the log first"
         )

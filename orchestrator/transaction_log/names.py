@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -78,9 +78,8 @@ def unknown_code_hint(code: str | None, log: LogReader) -> str:
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> DefiniteError:
     """The error for an unknown saga or service, with the name that was probably meant."""
     listed = sorted(known)
-    return DefiniteError(
-        ErrorCode.INVALID_INPUT,
-        f"{kind}: no {name!r} in this app{did_you_mean(name, listed) or _list(listed)}",
+    return invalid_input(
+        f"{kind}: no {name!r} in this app{did_you_mean(name, listed) or _list(listed)}"
     )
 
 
@@ -88,9 +87,7 @@ def check_faults(services: Iterable[str], app: App) -> None:
     """Raise E_CONFIG for simulated failures of a service that does not exist."""
     for name in services:
         if name not in app.by_service:
-            raise DefiniteError(
-                ErrorCode.CONFIG, f"faults: {unknown_name('service', name, app.by_service).message}"
-            )
+            raise config_error(f"faults: {unknown_name('service', name, app.by_service).message}")
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:

@@ -20,7 +20,7 @@ import msgspec
 from raytx.orchestrator.core.ids import is_id, oldest_id
 from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.core.records import WAKE_CANCELLED, Parked, State
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
@@ -167,9 +167,7 @@ NO_BACKLOG = Backlog()
 def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
     """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
     if not 1 <= query.limit <= LIMIT_MAX:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"limit must be 1 to {LIMIT_MAX}; got {query.limit}"
-        )
+        raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {query.limit}")
     terms = _index_terms(query)
     sources = [
         _rows_by_index(sql, query, conditions, terms)
@@ -416,8 +414,5 @@ def _conditions(query: TransactionQuery) -> Conditions:
     if query.state in STATES:
         conditions.append((f"state = {STATES[query.state].value}", []))
     elif query.state and query.state != "open":
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"state must be one of {', '.join(STATES)}, open; got {query.state!r}",
-        )
+        raise invalid_input(f"state must be one of {', '.join(STATES)}, open; got {query.state!r}")
     return conditions

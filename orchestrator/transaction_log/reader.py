@@ -17,7 +17,7 @@ import msgspec
 
 from raytx.orchestrator.core.ids import is_id
 from raytx.orchestrator.core.records import Pauses, Record, Resolved, StoredTransaction
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
     StoredAct,
     bound_to,
@@ -94,10 +94,9 @@ class LogReader:
         """
         found = self.named(text)
         if len(found) > 1:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT,
+            raise invalid_input(
                 f"{field}: {text!r} matches several transactions, write the id of one: "
-                f"{', '.join(found)}",
+                f"{', '.join(found)}"
             )
         if found:
             return found[0]

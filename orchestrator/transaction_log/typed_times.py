@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime
 from email.utils import parsedate_to_datetime
 from typing import NamedTuple
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 
 _DAY_MS = 86_400_000
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": _DAY_MS, "w": 7 * _DAY_MS}
@@ -135,4 +135,4 @@ def _at(at_ms: int, *, without_zone: bool = False) -> Moment:
 
 
 def _invalid_time(option: str, text: str, what: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.INVALID_INPUT, f"{option}: {text!r} {what}")
+    return invalid_input(f"{option}: {text!r} {what}")

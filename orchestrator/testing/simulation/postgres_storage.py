@@ -19,7 +19,7 @@ from typing import Any
 import psycopg
 
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.memory.journal import Point
@@ -98,10 +98,9 @@ def scratch_schema(
     try:
         with closing(Connection(url, "test", **database.secrets())) as connection:
             if not connection.value("SELECT has_database_privilege(current_database(), 'CREATE')"):
-                raise DefiniteError(
-                    ErrorCode.CONFIG,
+                raise config_error(
                     f"--postgres: {url.text}: the role may not create a scratch schema: "
-                    "grant it CREATE on the database, or name another database",
+                    "grant it CREATE on the database, or name another database"
                 )
             try:
                 yield _create(connection, url, app)

@@ -16,7 +16,7 @@ import msgspec
 
 from raytx.orchestrator.core.records import AppendResult, Record
 from raytx.orchestrator.core.settings import FaultSettings, LogLevel, Transport, make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, InvariantViolation
+from raytx.orchestrator.errors import IndefiniteError, InvariantViolation, unreachable_error
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, ActorPort, MakePort
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.runtime.app import App
@@ -429,7 +429,7 @@ class SimulatedProcess(Process):
 
     def _give_up(self, call: Call) -> None:
         if not call.answer.done():
-            error = IndefiniteError(ErrorCode.UNREACHABLE, f"{call.role} did not answer")
+            error = unreachable_error(f"{call.role} did not answer")
             self.loop.run(call.answer.set_exception, error)
 
     def handle(self, message: Message) -> None:

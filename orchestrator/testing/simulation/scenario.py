@@ -19,7 +19,7 @@ from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.core.records import Begun, Staged
 from raytx.orchestrator.core.saga import Saga, decode_plain
 from raytx.orchestrator.core.tx import Event, check_item
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.testing.simulation.process import PROVIDER_FAULTS
 from raytx.orchestrator.testing.simulation.scripted_cluster import (
@@ -155,9 +155,7 @@ class Scenario:
             DefiniteError: E_UNKNOWN_EVENT or E_INVALID_INPUT.
         """
         if not self.submissions:
-            raise DefiniteError(
-                ErrorCode.INVALID_INPUT, "call submitted(...) before signalled(...)"
-            )
+            raise invalid_input("call submitted(...) before signalled(...)")
         key = key or self.submissions[-1].key
         flow = self._saga_of(key)
         if not isinstance(flow, Flow):
@@ -165,7 +163,7 @@ class Scenario:
                 ErrorCode.UNKNOWN_EVENT, f"event: {flow.name} is a Saga; only a Flow has events"
             )
         if problem := check_item(item):
-            raise DefiniteError(ErrorCode.INVALID_INPUT, problem)
+            raise invalid_input(problem)
         known = flow.event_named(event if isinstance(event, str) else event.name)
         added = SentEvent(key, known.name, item, known.encode(body), _delay_ms(after), early)
         return replace(self, events=(*self.events, added))
@@ -437,15 +435,10 @@ def _submit(cluster: ScriptedCluster, one: Submission) -> None:
 
 def _delay_ms(after: timedelta) -> int:
     if not isinstance(after, timedelta) or after < _AT_ONCE:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT, f"after: must be a timedelta of 0 or more; got {after!r}"
-        )
+        raise invalid_input(f"after: must be a timedelta of 0 or more; got {after!r}")
     return after // timedelta(milliseconds=1)
 
 
 def _check(field: str, value: str, known: tuple[str, ...]) -> None:
     if value not in known:
-        raise DefiniteError(
-            ErrorCode.INVALID_INPUT,
-            f"{field}: there is no {value!r}; choose from {', '.join(known)}",
-        )
+        raise invalid_input(f"{field}: there is no {value!r}; choose from {', '.join(known)}")
