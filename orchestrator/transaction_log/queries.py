@@ -79,7 +79,8 @@ _OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE end
 class TransactionQuery(msgspec.Struct, frozen=True):
     """Which transactions to find; a field that is None or empty does not restrict them.
 
-    - `state`: one of `STATES`, or "open" for all that have not ended, including sleepers
+    - `state`: "preparing", "committing", "committed", "aborting" or "aborted", or "open" for all
+      that have not ended, including sleepers
     - `code`, `service`: why and where it aborted, or one of its steps is parked
     - `since_ms`, `until_ms`: inclusive bounds on its start, in Unix ms
     - `after`: the last transaction of the previous page; only older ones match
