@@ -82,7 +82,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     path = tmp_path / "payment.sqlite"
     create_store(path, "payment")
     doubts, meter = InDoubtTracker(1_000), ServiceMeter("payment", {"malformed": 2})
-    assert set(meter.figures(None, doubts, 0)["metrics"]) == {"serving", "connections_refused"}
+    assert set(meter.snapshot(None, doubts, 0)["metrics"]) == {"serving", "connections_refused"}
     store = Store(SqliteServiceTables(path, "payment", "run"))
     doubts.refresh(("a", "pay"), 0)
     doubts.refresh(("b", "pay"), 1_500)
@@ -90,7 +90,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     meter.answers[Kind.PREPARE][Status.YES] += 2
     meter.began_s = 10.0
     meter.finished(2, 10.25)
-    found = meter.figures(store, doubts, 3)
+    found = meter.snapshot(store, doubts, 3)
     assert series(found, "answers") == [
         {"service": "payment", "message": "prepare", "status": "yes", "value": 2}
     ]
