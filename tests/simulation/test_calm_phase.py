@@ -101,6 +101,17 @@ def test_a_retry_or_wait_with_a_reason_is_not(history: list) -> None:
     assert reported(history) == ""
 
 
+def test_a_record_that_the_log_left_unanswered_may_be_sent_once_more() -> None:
+    texts = []
+    phase = CalmPhase(lambda: 0, texts.append)
+    phase.sent(*DECIDED)
+    phase.unanswered([Decided("t", Decision.COMMIT, 0)])
+    phase.sent(*DECIDED)
+    assert texts == []
+    phase.sent(*DECIDED)
+    assert "was sent twice" in texts[0]
+
+
 def test_only_a_cycle_of_waits_that_lasts_is_a_deadlock() -> None:
     deadlocks = Deadlocks()
 

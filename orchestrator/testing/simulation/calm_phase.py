@@ -25,7 +25,14 @@ from raytx.orchestrator.core.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.core.records import AppendReply, AppendRequest, Decided, Ended, Staged
+from raytx.orchestrator.core.records import (
+    AppendReply,
+    AppendRequest,
+    Decided,
+    Ended,
+    Record,
+    Staged,
+)
 from raytx.orchestrator.errors import ErrorCode
 
 # Longer than any delay that gathers messages into a batch
@@ -100,6 +107,10 @@ class CalmPhase:
     def queued(self, commands: Iterable[Command]) -> None:
         for command in commands:
             self._queued_ms[command.transaction, command.step] = self._now_ms()
+
+    def unanswered(self, records: Iterable[Record]) -> None:
+        """The log's reply had no room for these records, so the shard has to send them again."""
+        self._sent.subtract(map(repr, records))
 
     def sent(self, method: str, body: Any) -> None:
         """Check a message, named as in traces."""

@@ -113,6 +113,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                 records = [item.record for item in append.records]
                 for observe in self.cluster.on_stored:
                     observe(list(zip(records, reply.results, strict=False)))
+                if self.cluster.calm is not None:
+                    self.cluster.calm.unanswered(records[len(reply.results) :])
         return "answer"
 
     def _check_fence(self, call: Call, reply: AppendReply) -> None:
