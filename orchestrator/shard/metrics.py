@@ -61,7 +61,7 @@ class ShardMeter:
         count = self.refusals.get(code, (0,))[0] + 1
         self.refusals[code] = count, time.time_ns() // 1_000_000, message
 
-    def figures(
+    def snapshot(
         self,
         core: Coordinator | None,
         appender: Appender | None,

@@ -29,7 +29,7 @@ class Service(NamedTuple):
 
 
 def figures(bench: CoreBench, meter: ShardMeter | None = None) -> dict[str, Any]:
-    return (meter or ShardMeter({})).figures(
+    return (meter or ShardMeter({})).snapshot(
         bench.core, NoAppender(), {"A": Service(7)}, restarts=2
     )
 
@@ -136,7 +136,7 @@ def test_codes_without_end_are_counted_together() -> None:
 
 
 def test_a_shard_that_recovers_says_only_that() -> None:
-    reported = ShardMeter({}).figures(None, None, {}, 1)
+    reported = ShardMeter({}).snapshot(None, None, {}, 1)
     assert (total(reported, "serving"), total(reported, "restarts"), set(reported["metrics"])) == (
         0,
         1,
