@@ -72,7 +72,8 @@ INQUIRIES_MAX = 256
 # and tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are overdue.
 RECOVERED_MAX = 1_024
 OVERDUE_MAX = 4_096
-SWEEP_PAUSE_S = 0.1
+# The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work
+SWEEP_PAUSE_S = 0.5
 SWEEP_AGAIN_S = 60.0
 # Waiters that the status lists
 WAITS_SHOWN_MAX = 100
