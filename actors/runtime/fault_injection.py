@@ -21,6 +21,7 @@ from raytx.orchestrator.core.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 
 SIMULATED_DECLINE = "SIMULATED_DECLINE"
+SIMULATED_FAILURE = "a simulated transient failure: nothing was done"
 _DRAW_RANGE = 1 << 32
 # No exit handler runs, as with kill -9
 _DIE = partial(os._exit, 1)
@@ -101,9 +102,7 @@ class FaultyOperation(Operation):
         if self.draws.hits("crash_before", command):
             self.die()
         if self.draws.hits("transient", command):
-            raise IndefiniteError(
-                ErrorCode.SERVICE_ERROR, "a simulated transient failure: nothing was done"
-            )
+            raise IndefiniteError(ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
 
 
 class FaultyService:

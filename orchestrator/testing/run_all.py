@@ -29,7 +29,7 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.testing.contract.check import check_app, services_of
 from raytx.orchestrator.testing.contract.events import bodies_of
 from raytx.orchestrator.testing.contract.report import ContractReport
-from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport, sweep
+from raytx.orchestrator.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
 from raytx.orchestrator.testing.simulation.schedule import Run
 from raytx.orchestrator.testing.simulation.simulator import (
     Explored,
@@ -427,8 +427,7 @@ def _violations(plan: Plan, done: Results) -> list[str]:
             options = f"--only sweep --pairs {'all' if plan.pairs is None else plan.pairs}"
             violations.append(
                 f"{name}, crash sweep: {swept.violation.trial} {where}\n"
-                f"{tell(swept.violation.trace)}\n"
-                f"{_broken(swept.violation.violation)}\n{_replay(plan, options)}"
+                f"{_failure(swept.violation)}\n{_replay(plan, options)}"
             )
     if done.shrunk is not None:
         name, run = done.shrunk
@@ -436,16 +435,17 @@ def _violations(plan: Plan, done: Results) -> list[str]:
         options = f"--only simulator --first-seed {run.seed} --seeds 1{disk}"
         violations.append(
             f"{name}, seed {run.seed}: {run.options}\n"
-            f"with the faults {run.fired}\n{tell(run.trace)}\n"
-            f"{_broken(run.violation)}\n{_replay(plan, options)}"
+            f"with the faults {run.fired}\n{_failure(run)}\n{_replay(plan, options)}"
         )
     return violations
 
 
-def _broken(violation: tuple[str, str] | None) -> str:
-    assert violation is not None
-    letter, text = violation
-    return f"guarantee {letter} ({GUARANTEES[letter]}) was broken: {text}"
+def _failure(run: Run | TrialResult) -> str:
+    """Describe a violation below its trace, or above a short one if the app's code has failed."""
+    assert run.violation is not None
+    letter, text = run.violation
+    broken = f"guarantee {letter} ({GUARANTEES[letter]}) was broken: {text}"
+    return f"{broken}\n{tell(run.lead_up)}" if run.lead_up else f"{tell(run.trace)}\n{broken}"
 
 
 def _replay(plan: Plan, options: str) -> str:

@@ -19,6 +19,7 @@ from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 from raytx.orchestrator.testing.simulation.world import ViolationError
 
 BOOT_MS = 20
+LEAD_UP_EVENTS = 30
 # Errors that abort a flow unless it has waited
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
@@ -28,6 +29,8 @@ class SimulatedCluster(Network):
 
     # Actions of callers that are scheduled and have not happened yet
     planned = 0
+    # Simulated time in which everything only waited for such an action
+    idle_ms = 0
 
     @property
     def client(self) -> Any:
@@ -78,18 +81,32 @@ class SimulatedCluster(Network):
         return log.contents if log is not None and log.serving else None
 
     def app_errors(self) -> list[str]:
-        """Return the errors for which the log has parked steps and flows."""
+        """Return the errors that the app's code has had, and those of parked steps and flows."""
         log = self.served_log()
         held = log.held().values() if log else ()
-        return [describe_error(one) for stored in held for one in stored.parked if one.code]
+        parked = [describe_error(one) for stored in held for one in stored.parked if one.code]
+        return list(dict.fromkeys([*self.mistakes, *parked]))
 
     def explained(self, failure: str) -> str:
         """Put the app's own errors before a failure, which is usually just their consequence."""
-        return "\n".join([*dict.fromkeys(self.app_errors()), failure])
+        return "\n".join([*self.app_errors(), failure])
 
     def verdict(self, error: ViolationError) -> tuple[str, str]:
-        """Return the broken guarantee and its text, with the cause if something did not end."""
-        return error.guarantee, self.explained(error.text) if error.guarantee == "L" else error.text
+        """Return the broken guarantee and its text, with the app's errors.
+
+        They come first if something did not end, which they are likely to have caused.
+        """
+        if error.guarantee == "L":
+            return error.guarantee, self.explained(error.text)
+        return error.guarantee, "\n".join([error.text, *self.app_errors()])
+
+    def lead_up(self, guarantee: str = "") -> list[tuple[int, str, str]]:
+        """Return the few events that led to the app's errors or to a failure; [] without errors."""
+        if not self.app_errors():
+            return []
+        # After its error, a transaction that never ends adds only retries and polls to the trace
+        end = max(self.mistakes.values(), default=None) if guarantee == "L" else None
+        return self.trace[:end][-LEAD_UP_EVENTS:]
 
     def start_all(self) -> None:
         for role in (*self.stores.names, *self.shard_roles, "client"):

@@ -157,6 +157,7 @@ class TrialResult:
         marks: rows of the failure catalogue that occurred.
         reached: the steps and waits of a flow, in order.
         milestones: how many stages and wakes the log has stored.
+        lead_up: a short part of the trace, if there is a violation and the app's code has failed.
     """
 
     trial: Trial
@@ -168,6 +169,7 @@ class TrialResult:
     marks: Marks = field(default_factory=Marks)
     reached: Sequence[Reached] = ()
     milestones: int = 0
+    lead_up: Sequence[tuple[int, str, str]] = ()
 
 
 @dataclass(slots=True)
@@ -244,7 +246,7 @@ class Sweep:
         refusals = dict.fromkeys(trial.case.refused, SIMULATED_DECLINE)
         cluster = ScriptedCluster(self._initial, trial.faults(), refusing, refusals)
         follower = _Follower(cluster, self._workload, trial)
-        violation = None
+        violation, lead_up = None, []
         try:
             cluster.boot()
             keys = (KEY, "rival") if trial.case.rival else (KEY,)
@@ -254,7 +256,7 @@ class Sweep:
             cluster.finish()
             follower.check_decision()
         except ViolationError as error:
-            violation = cluster.verdict(error)
+            violation, lead_up = cluster.verdict(error), cluster.lead_up(error.guarantee)
         cluster.stores.close()
         outcomes = [answer.outcome for answer in cluster.answers if answer.key == KEY]
         outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
@@ -268,6 +270,7 @@ class Sweep:
             cluster.coverage.marks,
             follower.reached,
             follower.milestones,
+            lead_up,
         )
         cluster.dismantle()
         return result

@@ -254,7 +254,7 @@ class Scenario:
 
         Raises:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened. The
-                message has the errors of flows and request builders first, and then the trace.
+                message has the errors of the app's code first, and then the trace.
         """
         faults: list[Fault] = [*self.crashes, *self.message_faults, *self.provider_faults]
         cluster = ScriptedCluster(
@@ -269,16 +269,12 @@ class Scenario:
             cluster.finish()
         except ViolationError as error:
             cluster.stop()
-            # After its error, a parked flow adds nothing but polls to the trace
-            end = max(cluster.mistakes.values(), default=None) if error.guarantee == "L" else None
-            story = tell(cluster.trace[:end])
-            raise AssertionError(cluster.explained(f"{error}\n{story}")) from None
+            raise _failure(cluster, str(error), error.guarantee) from None
         ended = Ended(cluster, self)
         unmet = [fault for fault, left in cluster.pending.items() if left]
         steps = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
         if missed := ", ".join(map(str, [*unmet, *unsent, *steps])):
-            failure = f"never happened: {missed}\n{ended!r}\n{ended.story}"
-            raise AssertionError(cluster.explained(failure))
+            raise _failure(cluster, f"never happened: {missed}\n{ended!r}")
         return ended
 
     def expect(self, status: str, code: str = "", **states: str) -> Ended:
@@ -344,9 +340,9 @@ class Ended:
             failure = (
                 f"{key}: {outcome.status.name} {outcome.code} {found}, "
                 f"expected {status} {code} {states}\n"
-                f"message: {outcome.message!r}, steps: {self.steps(key)}\n{self.story}"
+                f"message: {outcome.message!r}, steps: {self.steps(key)}"
             )
-            raise AssertionError(self._cluster.explained(failure))
+            raise _failure(self._cluster, failure)
 
     def outcome(self, key: str = "") -> str:
         """Return the status of a transaction's outcome: "COMMITTED", "ABORTED" or "REJECTED"."""
@@ -376,9 +372,8 @@ class Ended:
         key = key or self._scenario.submissions[0].key
         outcome, saga = self._outcomes[key], self._scenario._saga_of(key)  # noqa: SLF001 - same module
         if outcome.status is not OutcomeStatus.COMMITTED:
-            raise AssertionError(
-                f"{key} has no value: {outcome.status.name} {outcome.code} {outcome.message}"
-            )
+            failure = f"{key} has no value: {outcome.status.name} {outcome.code} {outcome.message}"
+            raise AssertionError(self._cluster.explained(failure))
         return saga.read_value(outcome.value) if isinstance(saga, Flow) else None
 
     def stored(self, service: str) -> dict[str, Any]:
@@ -402,6 +397,11 @@ def given(app: App, *, shards: int = 1) -> Scenario:
         shards: the number of shards.
     """
     return Scenario(app, shards=shards)
+
+
+def _failure(cluster: ScriptedCluster, text: str, guarantee: str = "") -> AssertionError:
+    story = tell(cluster.lead_up(guarantee) or cluster.trace)
+    return AssertionError(cluster.explained(f"{text}\n{story}"))
 
 
 def _at_milestone(

@@ -86,6 +86,7 @@ class Run:
         trace: (simulated ms, what, who), in order.
         violation: guarantee and text; None where all guarantees held.
         marks: rows of the failure catalogue that occurred.
+        lead_up: a short part of the trace, if there is a violation and the app's code has failed.
     """
 
     seed: int
@@ -97,6 +98,7 @@ class Run:
     trace: list[tuple[int, str, str]]
     violation: tuple[str, str] | None
     marks: Marks = field(default_factory=Marks)
+    lead_up: Sequence[tuple[int, str, str]] = ()
 
     @property
     def digest(self) -> bytes:
@@ -117,12 +119,12 @@ def run_schedule(
     rng = SeededRandom(seed, without)
     options = options or workload.draw(rng)
     cluster = SimulatedCluster(initial, options, rng)
-    violation = None
+    violation, lead_up = None, []
     try:
         with _limits(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS):
             _run(cluster, workload)
     except ViolationError as error:
-        violation = cluster.verdict(error)
+        violation, lead_up = cluster.verdict(error), cluster.lead_up(error.guarantee)
     cluster.stores.close()
     statuses = [answer.outcome.status for answer in cluster.answers]
     run = Run(
@@ -135,6 +137,7 @@ def run_schedule(
         cluster.trace,
         violation,
         cluster.coverage.marks,
+        lead_up,
     )
     cluster.dismantle()
     return run
@@ -185,14 +188,14 @@ def heal(cluster: SimulatedCluster) -> None:
 
 def settle(cluster: SimulatedCluster) -> None:
     """Run until every transaction has ended, then check every guarantee."""
-    end_ms, asleep_ms = cluster.now_ms + HEAL_MS, 0
+    end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
     while not at_rest(cluster):
         asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
         if asleep_ms > SLICE_MS + cluster.options.linger_ms:
             _check_asleep(cluster)
             _skip(cluster)
             end_ms, asleep_ms = end_ms + asleep_ms, 0
-        if cluster.now_ms >= end_ms:
+        if cluster.now_ms - cluster.idle_ms >= end_ms:
             cluster.violation(
                 "L", f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}"
             )

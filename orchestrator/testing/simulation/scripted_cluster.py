@@ -6,6 +6,7 @@ from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from operator import itemgetter
 from typing import TypeVar
 
@@ -83,8 +84,6 @@ class ScriptedCluster(SimulatedCluster):
         points: the names of the crash points that were passed since the boot.
         messages: how many were sent since the boot.
         on_milestone: observers, which get the transaction's key and the record.
-        mistakes: errors of flows and request builders, each with the length of the trace when the
-            log first stored it.
     """
 
     def __init__(
@@ -102,10 +101,10 @@ class ScriptedCluster(SimulatedCluster):
         self.points: list[str] = []
         self.messages = 0
         self.on_milestone: list[Callable[[str, Milestone], None]] = []
-        self.mistakes: dict[str, int] = {}
         self._reported: set[tuple[str, type, int]] = set()
         # Actions by their wall-clock time, in order
         self._alarms: list[tuple[int, Callable[[], None]]] = []
+        self._ticks = 0
         self.on_stored.append(self._report_milestones)
         self.on_stored.append(self._note_mistakes)
 
@@ -137,12 +136,11 @@ class ScriptedCluster(SimulatedCluster):
 
     def plan_by_wall_clock(self, after_ms: int, action: Callable[[], None]) -> None:
         """Like `plan`, but a long delay is skipped while no transaction is awake."""
-        if after_ms < _SKIP_MS_MIN:
-            self.plan(after_ms, action)
+        if not after_ms:
+            self.plan(0, action)
             return
-        if not self._alarms:
-            self.plan(SLICE_MS, self._advance_wall_clock)
         insort(self._alarms, (self.wall_ms + after_ms, action), key=itemgetter(0))
+        self._plan_tick()
 
     def kill(self, role: str, *, power: bool) -> None:
         """Crash a role, or the whole deployment, as soon as the running process has finished."""
@@ -154,10 +152,6 @@ class ScriptedCluster(SimulatedCluster):
 
         self.power_fails = power
         self.after(0, None, crash)
-
-    def app_errors(self) -> list[str]:
-        """Also return the errors of flows and request builders whose transactions have ended."""
-        return [*self.mistakes, *super().app_errors()]
 
     def _crashes_at(self, role: str, when: str, what: str) -> bool:
         def matches(one: Crash) -> bool:
@@ -195,19 +189,38 @@ class ScriptedCluster(SimulatedCluster):
     def _note_mistakes(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, _ in records:
             if isinstance(record, Decided | Parked) and record.code in _MISTAKES:
-                self.mistakes.setdefault(describe_error(record), len(self.trace))
+                self.note_mistake(describe_error(record))
 
-    def _advance_wall_clock(self) -> None:
-        """Skip to the next wake or alarm, so that they all happen in their order."""
-        log, (due_ms, action) = self.served_log(), self._alarms[0]
-        if log is not None and due_ms > self.wall_ms:
-            wakes_ms = [(one.flow and one.flow.wake_ms) or 0 for one in log.held().values()]
-            self.skip_to(min([*wakes_ms, due_ms]))
-        if due_ms <= self.wall_ms:
-            del self._alarms[0]
-            self.plan(0, action)
+    def _plan_tick(self) -> None:
+        """Look at the alarms again soon; this replaces the tick that was planned before."""
+        self._ticks += 1
+        after_ms = min(max(self._alarms[0][0] - self.wall_ms, 0), SLICE_MS)
+        self.plan(after_ms, partial(self._tick, self._ticks, after_ms))
+
+    def _tick(self, number: int, passed_ms: int) -> None:
+        """Run the alarms that are due; skip no further than to the next alarm or wake."""
+        if number != self._ticks:
+            return
+        due_ms, wake_ms = self._alarms[0][0], self._next_wake_ms()
+        if wake_ms > self.wall_ms:
+            self.idle_ms += passed_ms
+            if due_ms - self.wall_ms >= _SKIP_MS_MIN:
+                self.skip_to(int(min(due_ms, wake_ms)))
+        while self._alarms and self._alarms[0][0] <= self.wall_ms:
+            self.plan(0, self._alarms.pop(0)[1])
         if self._alarms:
-            self.plan(SLICE_MS, self._advance_wall_clock)
+            self._plan_tick()
+
+    def _next_wake_ms(self) -> float:
+        """Return when a transaction is due next; 0 if one is awake or a request is under way."""
+        log = self.served_log()
+        if log is None:
+            return 0
+        held = log.held().values()
+        keys = {one.begun.key for one in held}
+        if self.client.waiting > sum(one.key in keys for one in self.submits):
+            return 0
+        return min(((one.flow and one.flow.wake_ms) or 0 for one in held), default=inf)
 
     def _report_milestones(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, result in records:

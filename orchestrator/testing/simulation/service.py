@@ -19,6 +19,7 @@ from raytx.actors.runtime.async_calls import (
     CallThread,
     undoes_unknown,
 )
+from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store import Store
@@ -27,6 +28,7 @@ from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision
 from raytx.orchestrator.core.retry import CALL_MS_MAX
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
@@ -246,7 +248,16 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if reply.status is Status.VIOLATION:
                 what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
                 cluster.violation("M", f"{self.role}: {what}: {reply.message}")
+            if reply.status is Status.ERROR:
+                self._note_error(reply)
         put(peer, replies)
+
+    def _note_error(self, reply: Reply) -> None:
+        if reply.code != ErrorCode.DISK_FULL and reply.message != SIMULATED_FAILURE:
+            what = f"{reply.kind.name.lower()} of step {reply.step!r}"
+            self.cluster.note_mistake(
+                f"service {self.role!r} failed in the {what}: {reply.message}"
+            )
 
     def _replied(self, sender: _Sender, reply: Reply) -> bool:
         """Return whether a reply answers the newest message; one to an earlier may be old."""

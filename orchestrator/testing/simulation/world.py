@@ -24,6 +24,8 @@ from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 from raytx.orchestrator.testing.simulation.workload import Answer, Signal, Snapshot, Submit
 
 WALL_MS = 1_700_000_000_000
+# The message of an exception may differ in every attempt
+MISTAKES_MAX = 8
 
 
 class Crashed(BaseException):
@@ -84,6 +86,8 @@ class World(ABC):
         # Services that have replied to a command
         self.worked: set[str] = set()
         self.trace: list[tuple[int, str, str]] = []
+        # Errors of the app's code, each with the length of the trace when it first occurred
+        self.mistakes: dict[str, int] = {}
         self.deadlocks = Deadlocks()
         self.outside = Outside()
         self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
@@ -121,6 +125,11 @@ class World(ABC):
         self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
         self.coverage.caller_answered(answer)
         self.answers.append(answer)
+
+    def note_mistake(self, text: str) -> None:
+        """Keep an error of the app's code for the report of a failure, which it may cause."""
+        if len(self.mistakes) < MISTAKES_MAX:
+            self.mistakes.setdefault(text, len(self.trace))
 
     def violation(self, guarantee: str, text: str) -> NoReturn:
         """End the run by raising `ViolationError`."""

@@ -11,7 +11,7 @@ import pytest
 from raytx import App, Saga, Service, State, Step, Tx
 from raytx.orchestrator.cli import prove
 from raytx.orchestrator.testing import run_all
-from raytx.orchestrator.testing.simulation import crash_sweep
+from raytx.orchestrator.testing.simulation import crash_sweep, simulator
 from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing import Options, Simulator, Workload, given, sweep
 from unit.testing import parcels
@@ -97,6 +97,48 @@ def test_a_random_schedule_leads_with_the_error_of_a_parked_step() -> None:
     app = App([Printer()], [saga])
     _, text = Simulator(Workload(app, "send")).run(0, Options(attempts_max=1)).violation
     assert "the printer is on fire" in text.partition("not at rest")[0]
+
+
+class BrokenRegister(Register):
+    def transact_open(self, state: State, request: Parcel) -> Parcel:
+        return Parcel(to=state["renamed"])
+
+
+async def opens_after_a_wait(tx: Tx, parcel: Parcel) -> None:
+    await tx.wait(approval, timeout=DAY)
+    await tx.step("register.open", parcel)
+
+
+async def opens(tx: Tx, parcel: Parcel) -> None:
+    await tx.step("register.open", parcel)
+
+
+broken = app_of(opens_after_a_wait, BrokenRegister(), events=[approval])
+RAISED_AT = (
+    f"test_failure_messages.py, line {BrokenRegister.transact_open.__code__.co_firstlineno + 1}, "
+    "in transact_open"
+)
+
+
+@pytest.mark.parametrize("run", [opens, opens_after_a_wait])
+def test_a_failed_scenario_leads_with_the_exception_of_a_handler(run) -> None:
+    scenario = given(app_of(run, BrokenRegister(), events=[approval])).submitted("send", PARCEL)
+    with pytest.raises(AssertionError) as raised:
+        scenario.signalled(approval, {}, early=True).expect("COMMITTED")
+    first, *others = str(raised.value).splitlines()
+    assert "KeyError: 'renamed'" in first
+    assert RAISED_AT in first
+    assert len(others) < 50
+
+
+@pytest.mark.parametrize("part", ["sweep", "simulator"])
+def test_raytx_test_names_the_exception_of_a_handler_above_a_short_trace(part, monkeypatch) -> None:
+    monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
+    monkeypatch.setattr(simulator, "_SHRINK_RUNS_MAX", 0)
+    plan = run_all.Plan(f"{__name__}:broken", parts=(part,), seeds=20, pairs=0)
+    (text,) = run_all.to_json(plan, run_all.run_all(plan))["violations"]
+    assert RAISED_AT in text.partition(" ms  ")[0]
+    assert len(text.splitlines()) < 50
 
 
 def test_a_difference_from_the_serial_run_names_its_likely_cause() -> None:

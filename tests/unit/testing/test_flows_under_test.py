@@ -52,6 +52,46 @@ def test_events_and_a_cancel_happen_in_the_order_of_their_times() -> None:
     cancelled.signalled(approval, YES, after=ten).expect("COMMITTED")
 
 
+@pytest.mark.parametrize(
+    ("first_s", "second_s"), [(1, 2), (1, 300), (60, 300), (119, 121), (300, 300.1), (300, 360)]
+)
+def test_short_and_long_delays_keep_their_order(first_s, second_s) -> None:
+    def run(cancel_s: float, event_s: float) -> tuple[str, list[str]]:
+        scenario = given(app).submitted("send", PARCEL, cancelled_ms=round(cancel_s * 1_000))
+        ended = scenario.signalled(
+            approval, YES, after=timedelta(seconds=event_s), early=True
+        ).run()
+        return ended.outcome(), ended.signals
+
+    assert run(first_s, second_s) == ("ABORTED", ["E_TOO_LATE"])
+    assert run(second_s, first_s) == ("COMMITTED", ["ACCEPTED"])
+
+
+def test_a_submit_comes_before_a_later_cancel_of_another_transaction() -> None:
+    scenario = given(app).submitted("send", PARCEL, key="first", cancelled_ms=180_000)
+    scenario = scenario.submitted("send", PARCEL, key="second", after=timedelta(minutes=1))
+    story = scenario.signalled(approval, YES).run().story
+    assert story.index("second COMMITTED") < story.index("first ABORTED")
+
+
+def test_the_clock_does_not_skip_while_a_submit_is_delayed() -> None:
+    scenario = given(app).submitted("send", PARCEL, cancelled_ms=86_400_000)
+    for nth in (1, 2, 3):
+        scenario = scenario.message("lose", "exchange", nth=nth)
+    scenario.signalled(approval, YES, after=timedelta(hours=1)).expect("COMMITTED")
+
+
+def test_many_short_delays_do_not_count_as_a_transaction_that_never_ends() -> None:
+    async def collects(tx: Tx, _: Parcel) -> None:
+        for number in range(5):
+            await tx.wait(approval, item=str(number))
+
+    scenario = given(app_of(collects, Register(), events=[approval])).submitted("send", PARCEL)
+    for number in range(5):
+        scenario = scenario.signalled(approval, YES, item=str(number), after=timedelta(seconds=100))
+    assert scenario.expect("COMMITTED").signals == ["ACCEPTED"] * 5
+
+
 def test_a_refused_step_leads_to_the_fallback() -> None:
     ended = SENT.refused_at("book").signalled(approval, YES).expect("COMMITTED")
     assert ended.steps() == {"book": "REFUSED", "book.2": "COMMITTED"}
