@@ -36,9 +36,14 @@ DOCUMENTED: dict[str, dict[str, list[str] | None]] = {
         "raytx": None, "raytx.testing": None, "raytx.serve": None,
         "raytx.actors.shop": None, "raytx.actors.shop.with_providers": ["app"], "raytx.actors.bank": ["app"],
         "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
+    "2762885": {
+        "raytx": None, "raytx.testing": None, "raytx.serve": None,
+        "raytx.actors.shop": None, "raytx.actors.shop.with_providers": ["app"], "raytx.actors.bank": ["app"],
+        "raytx.actors.shop.flow": ["app"], "raytx.actors.shop.serializable": ["app"],
+        "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
 }
 # Users get instances of these classes from raytx and never call them
-MADE_BY_RAYTX = frozenset({"Client", "Handle", "QueryHandle", "State", "Ended", "Scenario"})
+MADE_BY_RAYTX = frozenset({"Client", "Handle", "QueryHandle", "State", "Ended", "Scenario", "Tx", "AnswerHandle", "Waiting"})
 # Internal members; the manual uses these words for something else
 INTERNAL = frozenset({"create", "mishaps", "traffic"})
 _VARIADIC = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
@@ -126,7 +131,7 @@ def stored(release: str) -> Path:
 
 
 def store(release: str, checkout: Path) -> None:
-    manual = "".join(page.read_text() for page in (checkout / "README.md", *checkout.glob("docs/*.md")))
+    manual = "".join(page.read_text() for page in (checkout / "README.md", *checkout.glob("docs/**/*.md")))
     documented = {word for code in re.findall(r"```.*?```|`[^`]+`", manual, re.DOTALL) for word in re.findall(r"\w+", code)}
     found: dict[str, Any] = {}
     for path, names in DOCUMENTED[release].items():

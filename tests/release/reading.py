@@ -15,6 +15,7 @@ from loadgen.cli import cli
 
 DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format
 OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
+OF_2762885 = ("gallery", "sql_gallery")  # a directory of format 4 and a dump of format 5
 WEBHOOK_SECRET = "whsec_" + "A" * 32
 END_S_MAX = 120
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
@@ -49,8 +50,9 @@ def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
 
 def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
-    formats = DIRECTORIES | {"theatre": 4}
-    return Path(__file__).parent / ("bc56c65" if name in OF_BC56C65 else f"format_{formats[name]}")
+    formats = {one: f"format_{number}" for one, number in (DIRECTORIES | {"theatre": 4}).items()}
+    commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885")
+    return Path(__file__).parent / (formats | commits)[name]
 
 
 def unpack(name: str, to: Path) -> Path:

@@ -11,9 +11,10 @@ import pytest
 from raytx.orchestrator.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from release.command_line import commands, parse
+from unit.console import market
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
-RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65")]
+RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65", "2762885")]
 LINES = sorted({line for release in RELEASES for line in (release / "command_lines.txt").read_text(encoding="utf-8").splitlines()})
 
 
@@ -117,6 +118,7 @@ def browser(tmp_path: Path) -> Any:
         "/transactions",
         f"/transactions/{transaction_id(2)}",
         "/parked",
+        "/waiting",
         "/services",
         "/shards",
         "/acts",
@@ -137,6 +139,14 @@ def browser(tmp_path: Path) -> Any:
 def test_every_address_of_the_console_is_there(browser: Any, address: str) -> None:
     answer = browser.get(address, follow_redirects=address.startswith("/search"))
     assert answer.status_code == 200, answer.text
+
+
+def test_the_event_form_of_the_console_is_there(tmp_path: Path) -> None:
+    directory = DataDirectory(tmp_path / "data")
+    write_log(directory, market.flow_records(), services=market.app.by_service)
+    site = ConsoleSite(directory, Access(), market.PATH)
+    site.link.attach()
+    assert 'name="field.approved"' in site.browser().get(f"/transactions/{market.SLEEPING}/events/approval").text
 
 
 def test_another_address_is_not(browser: Any) -> None:
