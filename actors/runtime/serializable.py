@@ -7,9 +7,10 @@ execution without calling the app's code. Only then does a step get a ledger row
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
 from operator import attrgetter
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
+from pydantic import BaseModel
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import (
@@ -39,7 +40,7 @@ from raytx.actors.runtime.locks import (
 )
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.state import BatchState, Items, OperationState
+from raytx.actors.runtime.state import BatchState, Items, OperationState, refuse_late_use
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.ids import began_ms_of, partition_of
@@ -55,6 +56,8 @@ from raytx.orchestrator.core.messages import (
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
 from raytx.orchestrator.values.redaction import redact
+
+T = TypeVar("T")
 
 # A waiter's key is repeated in replies, reports and errors
 KEY_SHOWN_CHARS_MAX: Final = 256
@@ -216,22 +219,19 @@ class SerializableRunner(BatchRunner):
         if operation.asks and work.answer is UNASKED:
             return None
         used = KeysUsed(self._seen_by(command, batch), operation.name)
-        state = OperationState(used)
         try:
-            result = operation.start(command, state, request, work.answer)
+            result = used.run(operation, command, request, work.answer)
         except BaseException as error:
             # Like a refusal, it may rest on a value that another transaction is changing
             if not is_fatal(error) and (reply := self._wait(work, used.modes(command), batch)):
                 return reply
             raise
-        if not isinstance(result, Refused):
-            state.merge()
         modes = used.modes(command, batch.state)
         if reply := self._wait(work, modes, batch):
             return reply
         if isinstance(result, Refused):
             return self._refuse(command, batch, result.code, result.message)
-        row = ledger.prepared(command, encode_result(operation, result)[0], batch.now_ms)
+        row = ledger.prepared(command, result, batch.now_ms)
         position = self.locks.next_position(command.transaction)
         lock = LockRow(row, command.execution, position, modes, used.writes)
         check_size(lock)
@@ -309,25 +309,44 @@ class SerializableRunner(BatchRunner):
 class KeysUsed:
     """A `Layer` that notes the keys which one step reads, and keeps the step's writes."""
 
-    __slots__ = ("_below", "_operation", "key_length_max", "reads", "writes")
+    __slots__ = ("_below", "_has_ended", "_operation", "key_length_max", "reads", "writes")
 
     def __init__(self, below: BatchState, operation: str) -> None:
         self._below, self._operation, self.key_length_max = below, operation, below.key_length_max
         self.reads: Modes = {}
         self.writes: Writes = {}
+        self._has_ended = False
+
+    def run(
+        self, operation: Operation, command: Command, request: BaseModel, answer: Any
+    ) -> bytes | Refused:
+        """Run the handler and encode its result, whose generators or serializers may read too."""
+        state = OperationState(self)
+        try:
+            result = operation.start(command, state, request, answer)
+            if isinstance(result, Refused):
+                return result
+            encoded, _ = encode_result(operation, result)
+            state.merge()
+            return encoded
+        finally:
+            state.end()
+            self._has_ended = True
 
     def stored(self, key: str) -> bytes | None:
+        if self._has_ended:
+            refuse_late_use()
         # An absent key is locked too. The key may be a member of an enum.
         self.reads[key if type(key) is str else str.__str__(key)] = SHARED
         return self._below.value(key)
 
     def keys(self) -> Iterator[str]:
         self.reads[KEY_SET] = SHARED
-        return self._below.keys()
+        return self._until_ended(self._below.keys())
 
     def scan(self, prefix: str, after: str | None, limit: int) -> Items:
         self.reads[KEY_SET] = SHARED
-        for key, value in self._below.scan(prefix, after, limit):
+        for key, value in self._until_ended(self._below.scan(prefix, after, limit)):
             self.reads[key] = SHARED
             self._check_count(self.reads)
             yield key, value
@@ -343,6 +362,13 @@ class KeysUsed:
                     modes[KEY_SET] = modes.get(KEY_SET, 0) | INSERT
                     break
         return modes
+
+    def _until_ended(self, items: Iterator[T]) -> Iterator[T]:
+        while not self._has_ended:
+            if (item := next(items, None)) is None:
+                return
+            yield item
+        refuse_late_use()
 
     def _check_count(self, modes: Modes) -> None:
         if len(modes) - (KEY_SET in modes) > LOCK_KEYS_MAX:

@@ -239,6 +239,10 @@ class QueryState(State):
     ) -> None:
         self._stored = BatchState(read, keys, ANY_LENGTH, scan)
 
+    def end(self) -> None:
+        """Refuse any further use, which would be outside the query's view of the data."""
+        self.__class__ = _EndedQueryState
+
     def __getitem__(self, key: str) -> Any:
         check_key(key)
         value = self._stored.stored(key)
@@ -283,6 +287,10 @@ class OperationState(State):
     def merge(self) -> None:
         """Add the writes to the batch: the operation has succeeded."""
         self._written.update(self._writes)
+
+    def end(self) -> None:
+        """Refuse any further use, which no lock would cover."""
+        self.__class__ = _EndedOperationState
 
     def __getitem__(self, key: str) -> Any:
         value = self._read(key)
@@ -366,3 +374,26 @@ class OperationState(State):
             if value is _UNREAD:
                 value = self._stored(key)
         return value
+
+
+def refuse_late_use(*_: object) -> NoReturn:
+    raise RuntimeError(
+        "the handler that got this state has ended: do not keep a state or its iterators, and use "
+        "the `state` argument of the running handler"
+    )
+
+
+class _Ended:
+    """A state becomes one of these by a change of its class, so that other uses need no check."""
+
+    __slots__ = ()
+    __getitem__ = __setitem__ = __delitem__ = __contains__ = __iter__ = refuse_late_use
+    get = _scan = refuse_late_use
+
+
+class _EndedQueryState(_Ended, QueryState):
+    __slots__ = ()
+
+
+class _EndedOperationState(_Ended, OperationState):
+    __slots__ = ()

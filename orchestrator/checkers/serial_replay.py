@@ -497,13 +497,15 @@ class _Attempt:
                 return StepAnswer(call.step, code=result.code, message=result.message)
             if isinstance(result, NotYet):
                 raise _EndError(f"in a serial run step {call.step} waits: {result.reason}")
+            # Encoding may read the state too
+            encoded, decoded = context.run(operation.encode_result, result)
             if operation.commit is not None:
-                context.run(operation.commit, state, request, result)
+                context.run(operation.commit, state, request, decoded)
             state.merge()
         finally:
             self._note(reads, {(service, key) for key in layer.writes})
         below.writes.update(layer.writes)
-        return StepAnswer(call.step, context.run(operation.encode_result, result)[0])
+        return StepAnswer(call.step, encoded)
 
     def _note(self, reads: set[_Key], writes: set[_Key]) -> None:
         key_sets: set[_Key] = {(service, None) for service, _ in writes}
