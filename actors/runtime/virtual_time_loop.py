@@ -2,55 +2,12 @@
 
 import asyncio
 import selectors
-import sys
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from raytx.orchestrator.errors import OutsideCall
+from raytx.actors.runtime.blocked_connections import blocked_in_process
 
 T = TypeVar("T")
-
-
-# Audit events of the standard library that reach another process or machine
-_OUTSIDE = frozenset(
-    {"socket.connect", "socket.getaddrinfo", "socket.gethostbyname", "socket.sendto"}
-)
-
-_REMEDY = (
-    "give the service a stand-in for what it asks, as an argument of its __init__, in an app for "
-    "tests; `raytx test MODULE:SAGA --app MODULE:APP` takes that app"
-)
-
-
-def outside_call(address: object) -> OutsideCall:
-    """Make the error that tells which address was called, and what to do instead."""
-    return OutsideCall(
-        f"connects to {address!r}, but time is simulated here and nothing outside is called: "
-        f"{_REMEDY}"
-    )
-
-
-class _ConnectionsBlocked:
-    """In its `with` block every attempt of this process to connect raises `OutsideCall`."""
-
-    _active = _hooked = False
-
-    def __enter__(self) -> None:
-        # An audit hook cannot be removed
-        if not self._hooked:
-            sys.addaudithook(self._look)
-            self._hooked = True
-        self._active = True
-
-    def __exit__(self, *_: object) -> None:
-        self._active = False
-
-    def _look(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._active and event in _OUTSIDE:
-            raise outside_call(arguments[0] if event.startswith("socket.get") else arguments[1])
-
-
-connections_blocked = _ConnectionsBlocked()
 
 
 class _Skipping(selectors.DefaultSelector):
@@ -79,5 +36,5 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def finish(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to completion; raises `OutsideCall` if it opens a connection."""
-        with connections_blocked:
+        with blocked_in_process():
             return self.run_until_complete(work)

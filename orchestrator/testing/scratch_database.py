@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import psycopg
 from psycopg.pq import TransactionStatus
 
+from raytx.actors.runtime.blocked_connections import allow
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
@@ -138,6 +139,7 @@ class ScratchDatabase(Connection):
         self.url, self.handler, self.case = url, "a handler", 0
         self._in_batch = self._misused = False
         super().__init__(url, "test", dbname=url.schema)
+        allow(self.driver)
 
     def script(self, statements: str) -> None:
         """Run statements, with a savepoint in place of the transaction of an `AppTransaction`."""

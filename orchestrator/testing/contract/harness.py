@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import msgspec
 from pydantic import BaseModel
 
+from raytx.actors.runtime.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.local import LocalService
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.messages import (
@@ -270,7 +271,8 @@ class ContractHarness:
             assert self._case == self._database.case, "a newer fork has taken over the database"
             self._database.handler = f"service {self.service.name!r}: {call.part}_{call.operation}"
             self._is_stale = True
-        returned = self._checks.watch(call, run, self.sent)
+        with blocked_in_thread():
+            returned = self._checks.watch(call, run, self.sent)
         self.calls.append(call)
         return returned
 

@@ -12,7 +12,7 @@ from functools import partial
 from math import ceil
 from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
 
-from raytx.actors.runtime.virtual_time_loop import connections_blocked, outside_call
+from raytx.actors.runtime.blocked_connections import blocked_in_process, outside_call
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -58,7 +58,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def __init__(self, process: Timed) -> None:
         self.process = process
         self.tasks: set[asyncio.Task[Any]] = set()
-        # Whether code of the app is running that may try to connect
+        # Whether an external call is running, whose library may connect from another thread
         self.blocks_connections = False
         self._ready: deque[_Handle] = deque()
 
@@ -70,7 +70,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         if handle.callback is None:
             return
         if self.blocks_connections:
-            with connections_blocked:
+            with blocked_in_process():
                 self._run_ready(handle)
         else:
             self._run_ready(handle)

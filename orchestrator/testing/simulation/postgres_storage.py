@@ -18,6 +18,7 @@ from typing import Any
 
 import psycopg
 
+from raytx.actors.runtime.blocked_connections import allow
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.runtime.app import App
@@ -251,6 +252,7 @@ class _Snapshot(PostgresSql, Snapshot):
 
 
 def _create(connection: Connection, url: DatabaseUrl, app: App) -> InitialState:
+    allow(connection.driver)
     kinds = {"log": LOG_KIND} | {name: service_kind(name) for name in app.by_service}
     with connection.driver.transaction():
         create_deployment(connection, url)

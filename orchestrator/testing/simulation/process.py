@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
+from raytx.actors.runtime.blocked_connections import blocked_in_thread
 from raytx.orchestrator.core.records import AppendResult, Record
 from raytx.orchestrator.core.settings import FaultSettings, LogLevel, Transport, make_settings
 from raytx.orchestrator.errors import IndefiniteError, InvariantViolation, unreachable_error
@@ -221,6 +222,10 @@ class Network(World):
         heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, process, action))
 
     def run_until(self, end_ms: int) -> None:
+        with blocked_in_thread():
+            self._run_events(end_ms)
+
+    def _run_events(self, end_ms: int) -> None:
         events = self._events
         while events and events[0][0] <= end_ms:
             at_ms, order, process, action = heapq.heappop(events)
