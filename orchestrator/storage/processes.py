@@ -1,5 +1,6 @@
 """Identifies, signals and waits for processes without being misled by reused pids."""
 
+import ctypes
 import os
 import select
 import signal
@@ -9,6 +10,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
+
+# Python has functions for these system calls only if it was built with the headers of a recent
+# kernel, which conda-forge's builds are not. The numbers are the same on x86-64 and Arm
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class ProcessId(msgspec.Struct, frozen=True):
@@ -61,14 +67,14 @@ def wait_for_exit(
     `still` is called just before the signal; False spares the process.
     """
     with suppress(ProcessLookupError), ExitStack() as stack:
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = open_pidfd(process.pid)
         stack.callback(os.close, pidfd)
-        # Checked after pidfd_open: the descriptor names one process even if the pid is reused.
+        # Checked after opening: the descriptor names one process even if the pid is reused.
         if is_local(process) and _state_and_start(process.pid)[1] == process.started:
             if not still():
                 return False
             if send is not None:
-                signal.pidfd_send_signal(pidfd, send)
+                _system_call(_PIDFD_SEND_SIGNAL, pidfd, send, 0, 0)
             return bool(wait_for_end([pidfd], wait_s))
     return True
 
@@ -95,6 +101,15 @@ def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[Process
     ]
 
 
+def open_pidfd(pid: int) -> int:
+    """Open a descriptor that names one process, and becomes readable when that process exits.
+
+    Raises:
+        ProcessLookupError: there is no such process.
+    """
+    return _system_call(_PIDFD_OPEN, pid, 0)
+
+
 def wait_for_end(pidfds: Iterable[int], wait_s: float | None = None) -> list[int]:
     """Wait until one of the processes exits; return the ready descriptors, or [] on timeout."""
     # Not select(2), which takes no descriptor above 1,023.
@@ -112,6 +127,14 @@ def boot_id() -> str:
 def boot_ms() -> int:
     """Milliseconds since the machine booted, time in suspension included; it cannot be set."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+
+
+def _system_call(number: int, *arguments: int) -> int:
+    result: int = _LIBC.syscall(*map(ctypes.c_long, (number, *arguments)))
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
 
 
 def _pid_namespace() -> str:

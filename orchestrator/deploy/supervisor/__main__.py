@@ -39,7 +39,7 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DirectoryLock, Place
-from raytx.orchestrator.storage.processes import wait_for_end
+from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -201,7 +201,7 @@ def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
     with ExitStack() as stack:
         names = {}
         for name, pid in servers.items():
-            fd = os.pidfd_open(pid)
+            fd = open_pidfd(pid)
             stack.callback(os.close, fd)
             names[fd] = name
         names |= {fd: name for name, fd in events.items() if fd is not None}

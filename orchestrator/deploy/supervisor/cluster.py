@@ -69,7 +69,7 @@ from raytx.orchestrator.runtime.app import same_app
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, PostgresPlace
-from raytx.orchestrator.storage.processes import wait_for_end
+from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 
 # Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
@@ -113,7 +113,7 @@ def supervise_cluster(
 
 
 def _wait_for_child(child: int) -> int:
-    pidfd = os.pidfd_open(child)
+    pidfd = open_pidfd(child)
     try:
         wait_for_end([pidfd])
     finally:

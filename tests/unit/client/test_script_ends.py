@@ -14,6 +14,7 @@ import pytest
 PROGRAM = """
 import contextlib, gc, os, select, signal, sys, threading
 from raytx import IndefiniteError, connect
+from raytx.orchestrator.storage.processes import open_pidfd
 from unit.deploy.small_deployment import SmallDeployment
 
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
@@ -34,7 +35,7 @@ def deploy(data, embedded):
     return pid
 
 def end(number):
-    ended = os.pidfd_open(supervisor)
+    ended = open_pidfd(supervisor)
     os.kill(supervisor, number)
     select.select([ended], [], [])
 
