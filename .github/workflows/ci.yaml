@@ -20,3 +20,12 @@ jobs:
       - run: .ci/run
         env:
           PYTHON: python
+
+  conda:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/conda
+        shell: bash -el {0}

@@ -1,4 +1,4 @@
-# raytx on KubeRay: see docs/kubernetes.md
+# raytx on KubeRay: see docs/how-to/kubernetes.md
 apiVersion: v1
 kind: Secret
 metadata:

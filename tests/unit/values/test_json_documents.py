@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import sys
 import zipfile
 
 import pytest
@@ -14,6 +15,9 @@ from raytx.orchestrator.values.json_documents import read_documents
 
 ONE = {"street": "Am Bühl 3\u2028\u2029\x85 links", "name": "Žofie 😀", "amount": 1.5, "none": None}
 TWO = {"n": [1, {"m": [[]]}], "text": 'a \\ " \n end'}
+
+# Since 3.13, Python's parser points at the comma instead of the brace after it
+TRAILING_COMMA_COLUMN = 8 if sys.version_info >= (3, 13) else 10
 
 
 def read(data: str | bytes) -> list[object]:
@@ -73,7 +77,7 @@ def test_lines_are_those_of_an_editor():
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ('{"a": 1}\n{"a": 1, }', "line 2: not JSON: column 10"),
+        ('{"a": 1}\n{"a": 1, }', f"line 2: not JSON: column {TRAILING_COMMA_COLUMN}"),
         ('{"a": 1}\n\n{"a": 1', "line 3: not JSON: the value that begins here has no end"),
         ('\n[{"a": 1},\n{"a": 2}', "line 2: the list that begins here has no end"),
         ('[{"a": 1},\n{"a": 2},\n]', "line 3: not JSON: remove the comma before the ]"),
