@@ -1,6 +1,7 @@
 """A marketplace checkout with several sellers, 3-D Secure, a review and a second carrier.
 
-Run it with `uvicorn marketplace:api`, and review orders with `raytx console`.
+It needs FastAPI, which raytx does not install: run `pip install fastapi -e '.[serve]'` in raytx's
+repository. Start it with `uvicorn marketplace:api`, and review orders with `raytx console`.
 """
 
 import os
