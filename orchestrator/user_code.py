@@ -98,6 +98,14 @@ def context_maker() -> ContextMaker:
     return fresh_context if _DECIMAL in template else template.copy
 
 
+def branch_context() -> Context:
+    """A copy of the current context that shares nothing with it, not even the decimal context."""
+    context = copy_context()
+    if _DECIMAL in context:
+        context.run(_DECIMAL.set, context[_DECIMAL].copy())
+    return context
+
+
 def is_app_error(error: BaseException) -> bool:
     """Return whether an error affects only one call of the app's code, not the process.
 
@@ -122,15 +130,20 @@ def describe_failure(error: BaseException) -> str:
         return text
     # An exception from a library's task has no line of the app, but a group around it may
     raised = max((cause, *groups), key=lambda one: (_has_own_line(one), failed_in_app(one)))
-    steps = traceback.extract_tb(raised.__traceback__)
+    return text + line_of_failure(raised, secrets)
+
+
+def line_of_failure(error: BaseException, secrets: Iterable[str] = ()) -> str:
+    """The app's last file, line and source line in a traceback, in parentheses; "" if none."""
+    steps = traceback.extract_tb(error.__traceback__)
     if not steps:
-        return text
+        return ""
     at = steps[_own_step([step.filename for step in steps])]
     # There is no line of the app. (Those in `actors` and `loadgen` may be: the example apps)
     if at.filename.startswith(_OWN[0]):
-        return text
+        return ""
     source = f": {clipped(_without(secrets, at.line), SOURCE_CHARS_MAX)}" if at.line else ""
-    return f"{text} ({source_file_of(at.filename)}, line {at.lineno}, in {at.name}{source})"
+    return f" ({source_file_of(at.filename)}, line {at.lineno}, in {at.name}{source})"
 
 
 def location_of(function: Any) -> str:
@@ -149,7 +162,12 @@ def failed_in_app(error: BaseException) -> bool:
     If not, raytx itself found that something is missing or wrong.
     """
     files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return isinstance(error, SyntaxError) or any(map(_is_called, files))
+    return isinstance(error, SyntaxError) or any(map(is_app_file, files))
+
+
+def is_app_file(file: str) -> bool:
+    """Whether a file is the app's or an installed package's: neither raytx's nor Python's."""
+    return not _is_raytx(file) and not _is_standard(file)
 
 
 def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) -> str:
@@ -178,7 +196,7 @@ def _collect(error: BaseException, cause: BaseException) -> None:
     lines = [
         f"{frame.f_code.co_filename}:{line}"
         for frame, line in traceback.walk_tb(cause.__traceback__)
-        if _is_called(frame.f_code.co_filename)
+        if is_app_file(frame.f_code.co_filename)
     ]
     key = (type(cause).__name__, *lines)
     if key not in found and failed_in_app(error):
@@ -187,7 +205,7 @@ def _collect(error: BaseException, cause: BaseException) -> None:
 
 def _trace(error: BaseException) -> str:
     steps = traceback.extract_tb(error.__traceback__)
-    first = next((number for number, step in enumerate(steps) if _is_called(step.filename)), 0)
+    first = next((number for number, step in enumerate(steps) if is_app_file(step.filename)), 0)
     return "".join(traceback.format_list(steps[first:][-FRAMES_MAX:])) + "\n".join(
         [_text_of(error), *map(str, getattr(error, "__notes__", ()))]
     )
@@ -224,7 +242,7 @@ def _own_step(files: Sequence[str]) -> int:
     if own:
         return own[-1]
     # The app may be an installed package: that of the first code that raytx called
-    called = next(filter(_is_called, files), "")
+    called = next(filter(is_app_file, files), "")
     package = _package(called)
     return max(
         (number for number, file in enumerate(files) if package and _package(file) == package),
@@ -240,11 +258,6 @@ def _has_own_line(error: BaseException) -> bool:
 def _is_own(file: str) -> bool:
     """Whether it is the app's: neither of raytx nor installed."""
     return not _is_raytx(file) and not _is_library(file)
-
-
-def _is_called(file: str) -> bool:
-    """Whether it is the app's or of an installed package: neither of raytx nor of Python."""
-    return not _is_raytx(file) and not _is_standard(file)
 
 
 def _is_raytx(file: str) -> bool:

@@ -1,14 +1,11 @@
 """Answers a service's queries between its batches, so that they see only committed data."""
 
 import asyncio
-import ctypes
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, find_query
@@ -19,6 +16,7 @@ from raytx.orchestrator.core.messages import QueryReply, QueryRequest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
 from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.user_code import location_of
 
 # Queries of all clients that may be queued
@@ -28,10 +26,6 @@ RETRY_AFTER_MS = 100
 QUERY_S_MAX = 1.0
 # After this time, a batch that waits goes before the next query
 TURN_S = 0.005
-
-T = TypeVar("T")
-_ROUNDS = 100
-_set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
 @dataclass(slots=True)
@@ -85,7 +79,7 @@ class QueryServer:
     def _start_job(self) -> None:
         # In the thread always: a query may take long
         self._running = True
-        self._limit_time(self._limit.seconds)
+        self._limit_time(self._limit.check())
         calls = list(self._calls)
         self._writer.run(partial(self._run, calls), self._finish_job, writes=False)
 
@@ -196,70 +190,3 @@ def refuse_all(
     queries: Sequence[QueryRequest], code: str, message: str, retry_after_ms: int = 0
 ) -> list[QueryReply]:
     return [QueryReply(query.number, b"", code, message, retry_after_ms) for query in queries]
-
-
-class TookTooLongError(BaseException):
-    """Raised in code that takes too long; `except Exception` does not catch it."""
-
-
-class TimeLimit:
-    """Runs calls one at a time, and lets another thread interrupt one that takes too long.
-
-    The interpreter raises the exception between two bytecodes. A function written in C therefore
-    runs until it returns, and the code must not call anything that is unsafe to interrupt.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
-        self._thread = 0
-        # When the present call began; 0 without one, and once it was ended
-        self._began_s = 0.0
-        self._ending = self._ended = False
-
-    def run(self, work: Callable[[], T]) -> T | None:
-        """Call a function; returns its result, None if it was ended."""
-        self._thread, self._ended = threading.get_ident(), False
-        result: T | None = None
-        failure: BaseException | None = None
-        has_begun = False
-        while True:
-            # The exception may come anywhere in here, also when the call has just returned
-            try:
-                if not has_begun:
-                    has_begun = True
-                    self._began_s = time.monotonic()
-                    try:
-                        result = work()
-                    except Exception as error:  # noqa: BLE001 - raised below
-                        failure = error
-                self._began_s = 0.0
-                while self._ending:
-                    time.sleep(0)
-                # No other exception can come now. One that was set and not raised yet comes here,
-                # since the interpreter looks for it at the end of every round. Taken back instead,
-                # it would leave Python 3.11 looking for it for ever
-                for _ in range(_ROUNDS if self._ended else 0):
-                    pass
-                break
-            except TookTooLongError:
-                continue
-        if failure is not None:
-            raise failure
-        return result
-
-    def check(self) -> float:
-        """End the call if its time is over; returns after how many seconds to check again.
-
-        Another thread calls this while there may be calls.
-        """
-        began_s = self._began_s
-        left_s = began_s + self.seconds - time.monotonic() if began_s else self.seconds
-        if left_s > 0:
-            return left_s
-        self._ending = True
-        # It may have ended since, and another one have begun
-        if self._began_s == began_s:
-            self._began_s, self._ended = 0.0, True
-            _set_exception(ctypes.c_ulong(self._thread), ctypes.py_object(TookTooLongError))
-        self._ending = False
-        return self.seconds

@@ -61,6 +61,7 @@ LAYERS = (
     "orchestrator.values",
     "orchestrator.import_path",
     "orchestrator.user_code",
+    "orchestrator.time_limit",
     "orchestrator.coroutines",
     "orchestrator.core",
     "orchestrator.telemetry",

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import bdb
 import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
-from raytx.actors.runtime.query_server import TimeLimit
+from raytx.orchestrator.time_limit import CHECKS, TimeLimit, TookTooLongError
 
 
 @pytest.fixture
@@ -75,3 +78,54 @@ def test_the_interpreter_is_as_before(limit: TimeLimit) -> None:
     finally:
         sys.setprofile(before)
     assert "call" in traced
+
+
+def catches_everything() -> None:
+    while True:
+        try:
+            endless()
+        except:  # noqa: E722
+            continue
+
+
+def catches_everything_twice() -> None:
+    while True:
+        with suppress(BaseException):
+            while True:
+                try:
+                    catches_everything()
+                finally:
+                    with suppress(BaseException):
+                        endless()
+
+
+def gives_up() -> int:
+    with suppress(BaseException):
+        endless()
+    return 7
+
+
+@pytest.mark.parametrize("work", [catches_everything, catches_everything_twice, gives_up])
+def test_catching_the_interruption_does_not_help(limit: TimeLimit, work) -> None:
+    tracer = sys.gettrace()
+    with pytest.raises(TookTooLongError):
+        limit.call(work)
+    assert sys.gettrace() is tracer
+
+
+def test_a_call_that_a_debugger_has_stopped_is_not_interrupted() -> None:
+    limit = TimeLimit(1)
+
+    def check_often() -> str:
+        thread = threading.Thread(target=lambda: [limit.check() for _ in range(CHECKS + 1)])
+        thread.start()
+        thread.join()
+        return "returned"
+
+    assert limit.call(partial(Continuing().runcall, check_often)) == "returned"
+    assert limit.run(check_often) is None
+
+
+class Continuing(bdb.Bdb):
+    def user_line(self, _frame) -> None:
+        self.set_continue()

@@ -1,0 +1,211 @@
+"""Interrupts an app's code that runs for too long, even if it catches every exception.
+
+The interpreter raises the interruption between two bytecodes. A function written in C therefore
+runs until it returns, and only the watchdog can end a process that is stuck in one.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+from types import FrameType
+from typing import Any, NoReturn, TypeVar
+from weakref import WeakSet
+
+from raytx.orchestrator.user_code import is_app_file
+
+T = TypeVar("T")
+
+# A call is interrupted after this many checks in a row have found it running. Checks are counted
+# instead of time, so that a process that was suspended does not blame the call.
+CHECKS = 10
+# The limit of `thread_limit`
+CALL_S_MAX = 1.0
+_ROUNDS = 100
+# With one of these modules on the stack, the call is stopped in a debugger or is importing
+_EXCUSED = ("bdb", "pydevd", "_pydevd_bundle", "importlib._bootstrap")
+_set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+
+
+class TookTooLongError(BaseException):
+    """Raised in code that takes too long; `except Exception` does not catch it."""
+
+
+class _UncatchableError(TookTooLongError):
+    """Follows an interruption that was caught: every further line of the app's code raises too."""
+
+    def __init__(self) -> None:
+        # The interpreter creates the exception in the interrupted thread, before a handler runs
+        frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - `inspect` is no more portable
+        frames = []
+        while frame is not None and frame.f_code is not TimeLimit.call.__code__:
+            if is_app_file(frame.f_code.co_filename):
+                frames.append(frame)
+            frame = frame.f_back
+        if frame is not None:
+            frame.f_locals["self"].trap(frames)
+
+
+class TimeLimit:
+    """Runs calls one at a time, and lets another thread interrupt one that takes too long."""
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self._thread = 0
+        # Counts the calls; `_running` is the number of the current one, or 0
+        self._calls = self._running = 0
+        self._checked = self._checks = 0
+        self._is_interrupting = self._was_interrupted = False
+        self._trapped: set[FrameType] = set()
+        self._tracer: Any = None
+
+    def run(self, work: Callable[[], T]) -> T | None:
+        """Call a function; returns its result, or None if it was interrupted."""
+        try:
+            return self.call(work)
+        except TookTooLongError:
+            return None
+
+    def call(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Call a function; raises `TookTooLongError` if it was interrupted, even if it went on."""
+        self._thread, self._was_interrupted = threading.get_ident(), False
+        self._calls += 1
+        try:
+            try:
+                self._running = self._calls
+                return work(*arguments)
+            finally:
+                self._running = 0
+                while self._is_interrupting:
+                    time.sleep(0)
+        finally:
+            if self._was_interrupted:
+                self._end_interrupted(sys.exception())
+
+    def check(self) -> float:
+        """Interrupt the call if its time is over; returns after how many seconds to check again.
+
+        Another thread calls this while there may be calls.
+        """
+        running = self._running
+        self._checks = self._checks + 1 if running and running == self._checked else 0
+        self._checked = running
+        if self._checks >= CHECKS and not self._is_excused():
+            self._is_interrupting = True
+            # It may have ended since, and another one may have begun
+            if self._running == running:
+                error = _UncatchableError if self._was_interrupted else TookTooLongError
+                self._was_interrupted = True
+                _set_exception(ctypes.c_ulong(self._thread), ctypes.py_object(error))
+            self._is_interrupting = False
+        return self.seconds / CHECKS
+
+    def interrupt(self) -> None:
+        """Interrupt the current call, if there is one, from its own thread and for good."""
+        if self._running:
+            self._was_interrupted = True
+            raise _UncatchableError
+
+    def trap(self, frames: Iterable[FrameType]) -> None:
+        """Make the next line of each frame raise, until the call has ended."""
+        if not self._trapped:
+            self._tracer = sys.gettrace()
+        for frame in frames:
+            self._trapped.add(frame)
+            if not isinstance(frame.f_trace, _Trap):
+                frame.f_trace = _Trap(self._trapped, frame)
+            sys.settrace(_ignore)
+
+    def _is_excused(self) -> bool:
+        frame = sys._current_frames().get(self._thread)  # noqa: SLF001 - the only way to its stack
+        while frame is not None and frame.f_code is not TimeLimit.call.__code__:
+            if str(frame.f_globals.get("__name__")).startswith(_EXCUSED):
+                self._checks = 0
+                return True
+            frame = frame.f_back
+        return False
+
+    def _end_interrupted(self, error: BaseException | None) -> NoReturn:
+        try:
+            # An exception that is set but not raised yet arrives here, because the interpreter
+            # looks for one after every round. Withdrawing it would make Python 3.11 look for ever.
+            for _ in range(_ROUNDS):
+                pass
+        finally:
+            self._running = 0
+            if self._trapped:
+                frames = list(self._trapped)
+                self._trapped.clear()
+                for frame in frames:
+                    frame.f_trace = None
+                sys.settrace(self._tracer)
+        raise error if isinstance(error, TookTooLongError) else TookTooLongError
+
+
+class _Trap:
+    """A frame's trace function that raises at every line.
+
+    Python removes a trace function that has raised. Being deleted then, this one sets the next.
+    """
+
+    def __init__(self, trapped: set[FrameType], frame: FrameType) -> None:
+        self._trapped, self._frame = trapped, frame
+
+    # Without `self`, which the traceback would keep alive
+    @staticmethod
+    def __call__(_frame: FrameType, event: str, _argument: Any) -> None:
+        if event == "line":
+            raise TookTooLongError
+
+    def __del__(self) -> None:
+        if self._frame in self._trapped:
+            self._frame.f_trace = _Trap(self._trapped, self._frame)
+            sys.settrace(_ignore)
+
+
+def _ignore(_frame: FrameType, _event: str, _argument: Any) -> None:
+    """Turns tracing on, but leaves new frames alone."""
+
+
+class _Checker:
+    """Checks the limits of all threads in a daemon thread, which starts with the first limit."""
+
+    def __init__(self) -> None:
+        self.local = threading.local()
+        self._limits: WeakSet[TimeLimit] = WeakSet()
+        self._lock = threading.Lock()
+        self._is_started = False
+
+    def add(self) -> TimeLimit:
+        limit = self.local.limit = TimeLimit(CALL_S_MAX)
+        with self._lock:
+            self._limits.add(limit)
+            if not self._is_started:
+                self._is_started = True
+                threading.Thread(target=self._run, name="time-limit", daemon=True).start()
+        return limit
+
+    def _run(self) -> None:
+        never = threading.Event()
+        while not never.wait(CALL_S_MAX / CHECKS):
+            with self._lock:
+                for limit in self._limits:
+                    limit.check()
+
+
+def thread_limit() -> TimeLimit:
+    """The calling thread's limit of `CALL_S_MAX`, which needs nobody to check it."""
+    try:
+        limit: TimeLimit = _CHECKER.local.limit
+    except AttributeError:
+        return _CHECKER.add()
+    return limit
+
+
+_CHECKER = _Checker()
+# Threads do not survive a fork
+os.register_at_fork(after_in_child=_CHECKER.__init__)  # type: ignore[misc]
