@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from typer.testing import CliRunner
 
+from raytx.actors.runtime.blocked_connections import allow
 from raytx.loadgen.cli import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
@@ -75,6 +76,8 @@ def test_schedules_and_trials_begin_alike_and_find_a_broken_engine(postgres_url)
 
 
 def test_a_lost_server_is_no_violation(postgres_url, admin) -> None:
+    allow(admin)
+
     def cut(tables, keys):
         admin.execute(
             "SELECT pg_terminate_backend(%s, 30000)", [tables.value("SELECT pg_backend_pid()")]
