@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from urllib.parse import parse_qsl
+from weakref import WeakKeyDictionary
 
 import httpx2
 from pydantic import SecretStr
@@ -16,20 +18,23 @@ from raytx.actors.shop.with_providers import make_app
 from raytx.testing import provider_books
 
 
-class StrictProviders:
-    """A provider for each simulated run, which enters its payments in the simulator's books."""
+def strict_providers() -> Callable[[httpx2.Request], httpx2.Response]:
+    """Make a provider for each simulated run, which enters its payments in the run's books.
 
-    def __init__(self) -> None:
-        self._by_books: dict[object, PaymentProvider] = {}
+    They are not attributes of the transport, where the contract check would take them for state
+    that the service keeps.
+    """
+    by_books: WeakKeyDictionary[object, PaymentProvider] = WeakKeyDictionary()
+    # The first run is that of the opening transactions, on which all others build
+    first: PaymentProvider | None = None
 
-    def __call__(self, request: httpx2.Request) -> httpx2.Response:
+    def answer_request(request: httpx2.Request) -> httpx2.Response:
+        nonlocal first
         books = provider_books()
-        if books not in self._by_books:
-            # The first run is that of the opening transactions, on which all others build
-            self._by_books[books] = PaymentProvider(
-                earlier=next(iter(self._by_books.values()), None)
-            )
-        provider, path = self._by_books[books], request.url.path.removeprefix("/v1/")
+        if books not in by_books:
+            by_books[books] = PaymentProvider(earlier=first)
+            first = first or by_books[books]
+        provider, path = by_books[books], request.url.path.removeprefix("/v1/")
         asked = dict(parse_qsl((request.content or request.url.query).decode()))
         answer = provider.answer(request.method, path, asked, request.headers)
         entries = {
@@ -46,13 +51,15 @@ class StrictProviders:
                 entries[payment["status"]](name)
         return httpx2.Response(answer.status_code, headers=answer.raw_headers, content=answer.body)
 
+    return answer_request
+
 
 def shop_with(provider: object) -> App:
     return make_app(CardPayment(provider), EmailNotification(MailServer(SecretStr(""), "")))
 
 
 def strict_shop() -> App:
-    transport = httpx2.MockTransport(StrictProviders())
+    transport = httpx2.MockTransport(strict_providers())
     return shop_with(PaymentIntents("https://cards", SecretStr(SECRET_KEY), transport))
 
 

@@ -7,22 +7,7 @@ import pytest
 from raytx import App
 from raytx.orchestrator.testing import Simulator, Workload, explore
 from raytx.testing import check_app, given
-from simulation.shop_with_providers import shop_with, strict_shop
-
-
-class Approving:
-    """A payment provider that remembers nothing, for checks that use a key many times."""
-
-    async def authorize(self, key: str, *_: object) -> str:
-        return f"pi_{key}"
-
-    async def capture(self, payment: str) -> None: ...
-
-    async def cancel(self, payment: str) -> None: ...
-
-    async def cancel_unknown(self, *_: object, is_old: bool) -> None: ...
-
-    async def refund(self, *_: object, is_old: bool) -> None: ...
+from simulation.shop_with_providers import strict_shop
 
 
 @pytest.fixture
@@ -44,6 +29,6 @@ def test_a_payment_whose_answer_is_late_is_undone(app: App) -> None:
     )
 
 
-def test_the_services_keep_the_contract() -> None:
-    for report in check_app(shop_with(Approving()), services=["cards", "notification"], cases=20):
+def test_the_services_keep_the_contract(app: App) -> None:
+    for report in check_app(app, services=["cards", "notification"], cases=20):
         assert report.ok, report

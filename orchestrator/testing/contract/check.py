@@ -47,10 +47,12 @@ from raytx.orchestrator.testing.contract.rules import (
     check_pair,
     check_query,
     check_sample,
+    commutes,
     expect_answer,
     expect_restored,
     run_random_case,
     sample_queries,
+    takes_snapshots,
 )
 from raytx.orchestrator.values.codec import check_unchanged
 
@@ -222,11 +224,18 @@ def _check(
     replies: dict[str, list[Reply]] = {name: [] for name in service.operations()}
     for sample in samples:
         replies[sample.operation].append(check_sample(harness, sample))
-    for name, model in service.models_of_queries().items():
-        check_query(harness, name, queries.get(name) or sample_queries(model, samples), samples)
+    queries = {
+        name: queries.get(name) or sample_queries(model, samples)
+        for name, model in service.models_of_queries().items()
+    }
+    for name, requests in queries.items():
+        check_query(harness, name, requests, samples)
     conflicting = ConflictingRequests(harness, samples)
     for one, other in conflicting.pairs():
         check_pair(harness, one, other)
+    if queries and not harness.locks and takes_snapshots(service):
+        for one, other in conflicting.commit_pairs():
+            commutes(harness, one, other, queries)
     cases = () if harness.locks else cases
     for case in cases if samples else ():
         run_random_case(harness, conflicting, case)
@@ -237,7 +246,7 @@ def _check(
             verdicts.found.setdefault(key, finding)
     else:
         recorded = _Recorded(harness)
-    notes = tuple(_check_coverage(verdicts, replies, recorded))
+    notes = (*_check_coverage(verdicts, replies, recorded), *_notes_on_order(verdicts))
     answers = {name: dict(Counter(map(_answer_name, found))) for name, found in replies.items()}
     return verdicts.report(service.name, len(cases), answers=answers, notes=notes)
 
@@ -262,6 +271,15 @@ def _check_coverage(
             yield (
                 f"{operation} was not checked, because no example reaches it: add one that "
                 "does, or use check_service"
+            )
+
+
+def _notes_on_order(verdicts: Verdicts) -> Iterator[str]:
+    for operation, keys in verdicts.unordered.items():
+        if (Rule.COMMUTES, operation) not in verdicts.found:
+            yield (
+                f"state[{keys[0]!r}] depends on the order in which commits of {operation} are "
+                "applied: if a query shows that, two snapshots can disagree"
             )
 
 

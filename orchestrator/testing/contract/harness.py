@@ -28,6 +28,7 @@ from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.testing.contract.report import Rule, Verdicts, differences, short
 from raytx.orchestrator.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
+from raytx.orchestrator.testing.simulation.outside import ProviderBooks
 from raytx.orchestrator.values.codec import codec_of
 
 if TYPE_CHECKING:
@@ -150,6 +151,8 @@ class ContractHarness:
         # Handler calls that did not raise
         self.calls: list[HandlerCall] = []
         self._attempts = 0
+        # Forks reuse the same idempotency keys, so a fake provider has to tell them apart
+        self._books = ProviderBooks()
         self._ignored = tuple(setup.ignore_keys)
         self._database = setup.database if service.has_own_tables else None
         self._case = self._database.case if self._database else 0
@@ -203,7 +206,8 @@ class ContractHarness:
     def answer(self, keys: Iterable[tuple[str, str]]) -> list[Reply]:
         """Let asynchronous parts answer, even if their transaction has been rolled back."""
         for key in keys:
-            self._participant.answer(key)
+            with self._books.opened_for(*key):
+                self._participant.answer(key)
             step = key[1]
             self._checks.check_attributes(f"the asynchronous part of {step}", step, None, self.sent)
         return self._turn()

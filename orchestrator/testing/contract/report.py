@@ -22,6 +22,7 @@ class Rule(Enum):
     RESTORES = "a rollback restores the state before its prepare"
     OWN_SHARE = "a rollback undoes only its own changes, whatever other transactions did meanwhile"
     FINISHES = "a prepared step can be committed and rolled back, whatever happened since"
+    COMMUTES = "queries give the same answers in whichever order commits are applied"
     IDEMPOTENT = "a repeated message changes nothing and gets the same reply"
     RETRIES = "retries, batches and restarts have the same result as each message once"
     EMPTY = "a rollback without a prepare, and the prepare that comes after it, change nothing"
@@ -116,6 +117,8 @@ class Verdicts:
     seed: int
     checks: Counter[Rule] = field(default_factory=Counter)
     found: dict[tuple[Rule, str], Finding] = field(default_factory=dict)
+    # By operation, keys that depend on the order of commits, although no sample query shows it
+    unordered: dict[str, list[str]] = field(default_factory=dict)
     # The random case that is running.
     case: int | None = None
 

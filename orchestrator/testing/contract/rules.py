@@ -10,13 +10,16 @@ import random
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime.operation import BoundService
 from raytx.orchestrator.core.messages import Kind, Reply, Status
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.testing.contract.harness import ContractHarness, Message, Sample, number_of
 from raytx.orchestrator.testing.contract.report import Rule, differences, differing
 
@@ -139,6 +142,48 @@ def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
             fork.reopen()
             # The harness checks that it does not fail.
             fork.send(COMMIT, _A, sample)
+
+
+def takes_snapshots(service: Participant) -> bool:
+    """Return whether a snapshot can read the service."""
+    operations = cast("BoundService", service).bound.values()
+    return not service.has_own_tables and not any(one.calls_outside for one in operations)
+
+
+def commutes(
+    harness: ContractHarness, sample: Sample, other: Sample, queries: Mapping[str, Sequence[bytes]]
+) -> None:
+    """Apply a commit before and after another transaction's commit or perform.
+
+    A snapshot applies the commits that are still on their way, perhaps in another order than the
+    service will. If that order shows, two snapshots of the same transactions differ.
+    """
+    ends = [(COMMIT, _A, sample), (COMMIT if other.prepares else PERFORM, _B, other)]
+    first, second = harness.fork(), harness.fork()
+    for fork, order in ((first, ends), (second, ends[::-1])):
+        votes = [fork.send(PREPARE, number, one) for _, number, one in ends if one.prepares]
+        if any(vote.status is not Status.YES for vote in votes):
+            return
+        for end in order:
+            fork.send(*end)
+    keys, problem = differing(first.state(), second.state()), ""
+    for name, requests in queries.items() if keys else ():
+        harness.verdicts.unordered.setdefault(sample.operation, keys)
+        for request in [*requests, *_queries_about(harness, name, [sample, other])]:
+            one, two = (_shown(fork.query(name, request)) for fork in (first, second))
+            if one != two and not problem:
+                problem = (
+                    f"query_{name} answers {clipped(one, 200)} or {clipped(two, 200)}, depending "
+                    f"on whether its commit comes before or after {other.operation} of another "
+                    "transaction, so two snapshots can disagree: use a SerializableService, or "
+                    "exempt the keys with --ignore-key if no snapshot reads them"
+                )
+    difference = differences(first.state(), second.state())
+    second.expect(Rule.COMMUTES, not problem, sample, problem, difference=difference)
+
+
+def _queries_about(harness: ContractHarness, name: str, samples: list[Sample]) -> list[bytes]:
+    return sample_queries(harness.service.models_of_queries()[name], samples)
 
 
 def idempotent(harness: ContractHarness, sample: Sample) -> None:
@@ -465,6 +510,15 @@ class ConflictingRequests:
         operations = sorted({sample.operation for sample in self._samples if sample.prepares})
         return [
             pair for one, other in product(operations, repeat=2) for pair in self._pairs(one, other)
+        ]
+
+    def commit_pairs(self) -> list[tuple[Sample, Sample]]:
+        """Return `pairs`, and those of an operation that prepares with one that performs."""
+        operations = sorted({(sample.operation, sample.prepares) for sample in self._samples})
+        return [
+            pair
+            for (one, prepares), (other, _) in product(operations, repeat=2)
+            for pair in (self._pairs(one, other) if prepares else ())
         ]
 
     def drawn(self, rng: random.Random, count: int) -> list[Sample]:

@@ -56,7 +56,9 @@ def test_the_shipped_services_keep_the_contract(service):
         Rule.KEEPS_NOTHING,
     }
     if service.name != "notification":
-        tried |= SERVICE_RULES - {Rule.LATE_ANSWER}
+        tried |= SERVICE_RULES - {Rule.LATE_ANSWER, Rule.COMMUTES}
+    if service.name in ("inventory", "payment"):
+        tried.add(Rule.COMMUTES)
     assert {rule for rule in tried if not report.checks.get(rule)} == set()
 
 
@@ -73,7 +75,7 @@ def test_a_correct_service_has_no_finding():
     assert report.answers == {"take": {"yes": 2, "no": 1, "not_yet": 1}}
     report = check(wrong.Courier(), requests={**SAMPLES, "tell": [{"quantity": 1}]})
     assert report.findings == ()
-    assert all(report.checks.get(rule) for rule in SERVICE_RULES)
+    assert all(report.checks.get(rule) for rule in SERVICE_RULES - {Rule.COMMUTES})
 
 
 @pytest.mark.parametrize(
