@@ -130,6 +130,7 @@ class Inventory(Service):
     """
 
     name = "inventory"
+    commutes = True
 
     def __init__(self, warehouse: str = "main") -> None:
         super().__init__()

@@ -121,6 +121,7 @@ class Payment(Service):
     """Accounts whose money cannot be spent twice: a prepare holds what the balance still covers."""
 
     name = "payment"
+    commutes = True
 
     def prepare_authorize(
         self, state: State, request: AuthorizeRequest

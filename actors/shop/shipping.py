@@ -63,6 +63,7 @@ class Shipping(Service):
     """
 
     name = "shipping"
+    commutes = True
 
     def __init__(self, unserved: Iterable[str] = UNSERVED_DEFAULT) -> None:
         super().__init__()

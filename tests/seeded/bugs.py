@@ -6,6 +6,7 @@ from typing import Final
 
 from seeded import (
     bugs_of_actors,
+    bugs_of_any_app,
     bugs_of_coordinator,
     bugs_of_locks_and_flows,
     bugs_of_log,
@@ -40,4 +41,5 @@ BUGS: Final[tuple[Bug, ...]] = (
     *bugs_of_locks_and_flows.SNAPSHOTS,
     *bugs_of_locks_and_flows.FLOWS,
     *bugs_of_models.BY_SCHEDULE,
+    *bugs_of_any_app.ANY_APP,
 )

@@ -25,6 +25,7 @@ SEEDS = Path(__file__).with_name("seeds.json")
 # The workloads of random schedules: app and saga
 SCHEDULES = {
     "order": ("actors.orders:app", "place_order"),
+    "locking order": ("actors.shop.serializable:app", "place_order"),
     "trip": ("seeded.trips:app", "trip"),
     "purchase": ("simulation.checkout:app", "buy"),
     "providers": ("simulation.shop_with_providers:app", "place_order"),

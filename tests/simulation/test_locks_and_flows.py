@@ -20,6 +20,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.testing import Options, Simulator, Workload, explore, tell
 from raytx.orchestrator.testing.simulation import invariants, schedule
+from raytx.orchestrator.testing.simulation.step_checks import StepChecks
 from raytx.orchestrator.testing.simulation.waits import wrong_events
 from raytx.orchestrator.testing.simulation.workload import Signal, sample_bodies
 from raytx.orchestrator.transaction_log.reader import StoredRecord
@@ -81,6 +82,7 @@ def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> Non
 @pytest.mark.parametrize("silenced", ["anomalies", "differences_from_serial_run"])
 def test_each_checker_alone_finds_reads_without_locks(silenced: str, monkeypatch) -> None:
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
+    monkeypatch.setattr(StepChecks, "_check_reads", lambda *_: None)
     simulator = Simulator(Workload(app, "swap"))
     where = "raytx.actors.runtime.serializable:KeysUsed.modes"
     with Edit(where, "else dict(self.reads)", "else {}").applied():

@@ -60,7 +60,9 @@ def test_a_mistake_leaves_something_at_a_provider(owner: type, name: str, wrong:
     with patch.object(owner, name, wrong):
         _, found = explored()
     assert found.violation is not None
-    assert "the provider of cards has" in str(found.violation.violation)
+    letter, text = found.violation.violation
+    assert letter == "H"
+    assert text.startswith(("the provider of cards has", "cards sent its last void"))
 
 
 def test_every_crash_and_lost_message_leaves_nothing() -> None:

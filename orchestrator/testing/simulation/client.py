@@ -24,16 +24,21 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.core.records import Act, encode
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
 from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.process import Ports, SimulatedProcess
-from raytx.orchestrator.testing.simulation.workload import Answer, Signal, Snapshot, Submit
+from raytx.orchestrator.testing.simulation.workload import (
+    NO_ARGUMENTS,
+    Answer,
+    Signal,
+    Snapshot,
+    Submit,
+)
 
 RETRY_S = 0.7
 SNAPSHOT_TIMEOUT_S = 120.0
-_NO_ARGUMENTS = encode_plain({})
 
 
 class SimulatedClient(SimulatedProcess):
@@ -74,8 +79,7 @@ class SimulatedClient(SimulatedProcess):
     def signal(self, signal: Signal) -> None:
         self._start(self._signal(signal))
 
-    def snapshot(self, queries: Sequence[tuple[str, str]]) -> None:
-        """Ask queries without arguments, each given by its service and name."""
+    def snapshot(self, queries: Sequence[SnapshotQuery]) -> None:
         self._start(self._snapshot(queries))
 
     def cancel(self, key: str) -> None:
@@ -127,19 +131,27 @@ class SimulatedClient(SimulatedProcess):
         self.cluster.note("signalled", f"{signal[:3]} {code or 'accepted'}")
         self.cluster.signals.append((signal, code))
 
-    async def _snapshot(self, queries: Sequence[tuple[str, str]]) -> None:
+    async def _snapshot(self, queries: Sequence[SnapshotQuery]) -> None:
         cluster, began = self.cluster, len(self.cluster.trace)
-        asked = {".".join(one): SnapshotQuery(*one, _NO_ARGUMENTS) for one in queries}
+        asked = {f"{number}: {one.service}": one for number, one in enumerate(queries)}
         try:
             found = await self.connection.snapshot(asked, SNAPSHOT_TIMEOUT_S)
         except IndefiniteError as error:
             # Faults last a few seconds, so there was time for many undisturbed attempts
             cluster.violation("L", f"a snapshot fails after the last fault: {error}")
+        except DefiniteError as error:
+            # A query may raise for made-up arguments; anything else is the snapshot's fault
+            if not any(
+                f"query_{one.name}: " in error.message and one.request != NO_ARGUMENTS
+                for one in queries
+            ):
+                cluster.violation("bug", f"a snapshot fails: {error}")
+            return
         answers = [
-            QueryAnswer(*query, {}, None, answer.code)
+            QueryAnswer(service, name, decode_plain(request), None, answer.code)
             if isinstance(answer, Refused)
-            else QueryAnswer(*query, {}, answer)
-            for query, answer in zip(queries, found.values(), strict=True)
+            else QueryAnswer(service, name, decode_plain(request), answer)
+            for (service, name, request), answer in zip(queries, found.values(), strict=True)
         ]
         cluster.note("snapshot", f"at position {found.position}")
         taken = TakenSnapshot(found.position, answers)
@@ -169,7 +181,7 @@ class SimulatedClient(SimulatedProcess):
             cluster.submits.append(
                 Submit(request.key, request.saga, request.input, len(cluster.trace))
             )
-        wait_ms = cluster.options.wait_ms
+        wait_ms, known = cluster.options.wait_ms, self._logged(request)
         handle = self.connection.request("", make, lambda handle: handle, wait_ms=wait_ms)
         if (
             isinstance(request, SubmitRequest)
@@ -178,20 +190,37 @@ class SimulatedClient(SimulatedProcess):
         ):
             self._start(self._follow(handle))
         # On the loop, since a handle swallows the errors of its callbacks
-        handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
+        handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done, known))
 
-    def _settled(self, make: Callable[[int], Request], handle: Handle) -> None:
+    def _logged(self, request: Request) -> str:
+        """Return the transaction that the log has for the key of a cancel or lookup, or ""."""
+        log = self.cluster.served_log()
+        if log is None or not isinstance(request, CancelRequest | LookupRequest):
+            return ""
+        stored = log.by_key(request.key)
+        return stored.begun.transaction if stored else ""
+
+    def _check_unknown(self, known: str) -> None:
+        if known and known in self.cluster.stores.read_log().transactions:
+            self.cluster.violation(
+                "K", f"{known} is in the log, but its key is reported as unknown"
+            )
+
+    def _settled(self, make: Callable[[int], Request], handle: Handle, known: str) -> None:
         """Record the caller's answer; after an indefinite error it retries."""
         request = make(handle.number)
         try:
             message = _as_message(handle)
         except IndefiniteError as error:
             if error.code == ErrorCode.UNKNOWN:
+                self._check_unknown(known)
                 # It was purged between two polls; the same key would begin another transaction
                 self.waiting -= 1
             else:
                 self.loop.call_later(RETRY_S, self._ask, make)
             return
+        if message.code == ErrorCode.UNKNOWN:
+            self._check_unknown(known)
         self.waiting -= 1
         if self.cluster.calm is not None:
             self.cluster.calm.answered()

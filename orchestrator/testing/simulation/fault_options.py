@@ -227,6 +227,18 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
     )
 
 
+def with_extras(options: Options, rng: SeededRandom) -> Options:
+    """Add snapshots and small limits to some schedules of an app without locks and flows."""
+    if rng.between("extras", 0, 4):
+        return options
+    return replace(
+        options,
+        snapshots=2,
+        followers=rng.pick("followers", (0, 1)),
+        small_limits=rng.pick("small limits", (False, True)),
+    )
+
+
 def with_waits(options: Options, rng: SeededRandom) -> Options:
     """Add events, days that pass, and releases that change a sleeper's code."""
     return replace(

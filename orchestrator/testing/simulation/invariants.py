@@ -57,10 +57,11 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
         yield from _needless_aborts(cluster)
-        if cluster.app.serializable or flows_of(cluster.app):
+        if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation_and_waits(cluster, log, readers)
         yield from (("H", text) for text in cluster.outside.left(readers, log.watermark_ms))
         yield from (("H", text) for text in cluster.outside.wrong_holds(cluster.decisions))
+        yield from (("H", text) for text in cluster.outside.early_voids())
     finally:
         for reader in readers.values():
             reader.close()

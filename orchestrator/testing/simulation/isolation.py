@@ -90,7 +90,11 @@ def anomalies(
         ]
 
     for number, (began, ended, taken) in enumerate(world.snapshots):
-        lists = [one.answer["lists"] for one in taken.answers if one.service in list_append.SIDES]
+        lists = [
+            one.answer["lists"]
+            for one in taken.answers
+            if one.service in list_append.SIDES and not one.request
+        ]
         if len(lists) == len(list_append.SIDES):
             history.append(Observed(f"snapshot {number}", reads(lists), True, began, ended))
     final = [states[side] for side in list_append.SIDES]

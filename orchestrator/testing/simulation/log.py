@@ -41,6 +41,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     actor: TransactionLog
     # The store after the last write transaction, once the process serves
     contents: LogContents
+    # The last record of `contents`
+    _position = 0
 
     def boot(self) -> None:
         # By append, which of its records had a superseded epoch when it first arrived
@@ -80,6 +82,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def wrote(self) -> None:
         self.contents = self.cluster.stores.read_log(self._store.tables)
         self._note_decisions(self.contents.transactions.values())
+        self._position = self.contents.meta["last_record"]
 
     def dying(self, when: str) -> None:
         cluster = self.cluster
@@ -134,6 +137,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def _note_decisions(self, transactions: Iterable[StoredTransaction]) -> None:
         for stored in transactions:
             if stored.decided is not None:
+                self.cluster.undecided_at.setdefault(stored.begun.transaction, self._position)
                 self.cluster.decided(stored.begun.transaction, stored.decided)
             if stored.ended_ms:
                 self.cluster.ended[stored.begun.transaction] = stored

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 from typing import NamedTuple
 
+from raytx.actors.runtime.operation import Call
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.messages import Command, Kind
 from raytx.orchestrator.core.records import Decided, Decision
@@ -120,27 +121,55 @@ class Outside:
         self.books: defaultdict[str, ProviderBooks] = defaultdict(ProviderBooks)
         # Idempotency keys that providers have seen: a request with the same one does nothing again
         self._keys: set[str] = set()
+        self._step_keys: dict[Effect, str] = {}
+        # When an unanswered prepare may arrive at the latest, and when the last void was sent
+        self._arrives_ms: dict[Effect, int] = {}
+        self._voided_ms: dict[Effect, int] = {}
         self._by_hand: set[Effect] = set()
 
-    def did(self, service: str, command: Command, key: str) -> str:
+    def did(self, service: str, kind: Kind, call: Call) -> str:
         """Apply the request of an `async def` handler at its provider; return any problem.
 
         The provider does not remember voids: an authorization that comes after its void holds the
         money.
         """
-        effect = Effect(service, command.transaction, command.step)
-        if key in self._keys:
+        effect = Effect(service, call.transaction, call.step)
+        if self._step_keys.setdefault(effect, call.key) != call.key:
+            return f"{service} changed the key of {effect.transaction} {effect.step}"
+        if call.request_key in self._keys:
             return ""
-        self._keys.add(key)
-        if command.kind is Kind.PREPARE:
+        self._keys.add(call.request_key)
+        if kind is Kind.PREPARE:
             self.held[effect] = False
-        elif command.kind is Kind.COMMIT:
+        elif kind is Kind.COMMIT:
             if effect not in self.held:
                 return f"{service} captured what is not held for {effect.transaction} {effect.step}"
             self.held[effect] = True
-        elif command.kind is Kind.ROLLBACK and self.held.pop(effect, False):
+        elif kind is Kind.ROLLBACK and self.held.pop(effect, False):
             return f"{service} undid what was captured for {effect.transaction} {effect.step}"
         return ""
+
+    def sent(self, service: str, command: Command, now_ms: int, call_ms_max: int) -> None:
+        """Note the request of an `async def` handler, which may take `call_ms_max` to arrive."""
+        effect = Effect(service, command.transaction, command.step)
+        if command.kind is Kind.PREPARE:
+            self._arrives_ms[effect] = now_ms + call_ms_max
+        elif command.kind is Kind.ROLLBACK:
+            self._voided_ms[effect] = now_ms
+
+    def answered(self, service: str, command: Command) -> None:
+        """Note that a service has the result of a prepare, so any copy of it is now ignored."""
+        self._arrives_ms.pop(Effect(service, command.transaction, command.step), None)
+
+    def early_voids(self) -> Iterator[str]:
+        """Yield the steps whose prepare could have arrived after their last void."""
+        for effect, voided_ms in self._voided_ms.items():
+            early_ms = self._arrives_ms.get(effect, 0) - voided_ms
+            if early_ms > 0 and effect not in self._by_hand:
+                yield (
+                    f"{effect.service} sent its last void of {effect.transaction} {effect.step} "
+                    f"{early_ms} ms before an unanswered prepare had to have arrived"
+                )
 
     def resolved(self, service: str, command: Command) -> None:
         """Note that an operator has carried out this commit or rollback by hand."""

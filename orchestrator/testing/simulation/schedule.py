@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from math import inf
 from types import ModuleType
 
@@ -37,8 +38,14 @@ from raytx.orchestrator.testing.simulation.seeded_random import Draw, SeededRand
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
 from raytx.orchestrator.testing.simulation.storage import InitialState
 from raytx.orchestrator.testing.simulation.waits import EventSender
-from raytx.orchestrator.testing.simulation.workload import Workload, flows_of, snapshot_queries
+from raytx.orchestrator.testing.simulation.workload import (
+    Workload,
+    flows_of,
+    queries_for_snapshots,
+    snapshot_queries,
+)
 from raytx.orchestrator.testing.simulation.world import ViolationError
+from raytx.orchestrator.transaction_log import actor as log_actor
 from raytx.orchestrator.transaction_log import store as log_store
 from raytx.orchestrator.transaction_log import watermark
 
@@ -51,6 +58,8 @@ HOPS = 12
 IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
 # About as long as a transaction takes, so that their messages meet in every order
 CALM_SPREAD_MS = 25
+# Requests and inputs whose values a snapshot's queries may use
+RECENT_MAX = 4
 # Real time must not decide how many queries one job answers
 _USUAL_LIMITS = ((query_server, "TURN_S", inf),)
 # With these, a few transactions reach the code that otherwise only thousands do
@@ -61,6 +70,7 @@ _SMALL_LIMITS = (
     (recovery, "BATCH_MAX", 1),
     (sleepers, "BATCH_MAX", 1),
     (log_store, "REPLY_BYTES_MAX", 1),
+    (log_actor, "REPLY_BYTES_MAX", 1),
     (watermark, "ENDED_EXEMPT_MAX", 0),
     (actor, "INQUIRIES_MAX", 2),
     (actor, "RECOVERED_MAX", 1),
@@ -329,13 +339,16 @@ def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
 def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     """Schedule snapshots and more submits, many of them while a commit is being applied."""
     rng, options = cluster.rng, cluster.options
-    queries = snapshot_queries(cluster.app) if options.snapshots else []
+    has_snapshots = bool(options.snapshots and queries_for_snapshots(cluster.app))
     # The inputs before these belong to the first transactions and the calm phase
     followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
     seen: set[str] = set()
 
     def snapshot() -> None:
-        cluster.client.snapshot(queries)
+        inputs = [one.input for one in cluster.submits] or [workload.payload(options.first_example)]
+        recent = [*islice(reversed(cluster.requests), RECENT_MAX), *inputs[-RECENT_MAX:]]
+        if queries := snapshot_queries(cluster.app, recent):
+            cluster.client.snapshot(queries)
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, _ in records:
@@ -343,7 +356,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
             if not is_commit or not cluster.faulty or record.transaction in seen:
                 continue
             seen.add(record.transaction)
-            if queries:
+            if has_snapshots:
                 cluster.plan(0, snapshot)
             if followers:
                 number = followers.pop()
@@ -351,7 +364,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
 
     cluster.on_stored.append(stored)
     busy_ms = options.spread_ms + HOPS * options.delay_ms
-    for number in range(options.snapshots if queries else 0):
+    for number in range(options.snapshots if has_snapshots else 0):
         # A service can go back to a position only after its first snapshot
         cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
 

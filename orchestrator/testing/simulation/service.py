@@ -6,19 +6,14 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
-from raytx.actors.runtime.async_calls import (
-    REPORT_AFTER_MS,
-    CallsOnSameLoop,
-    CallThread,
-    undoes_unknown,
-)
+from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.state import State
@@ -36,6 +31,7 @@ from raytx.orchestrator.testing.simulation.calm_phase import COMMANDS, INQUIRIES
 from raytx.orchestrator.testing.simulation.failure_coverage import Failure
 from raytx.orchestrator.testing.simulation.process import Message, Network, SimulatedProcess
 from raytx.orchestrator.testing.simulation.shard import SimulatedShard
+from raytx.orchestrator.testing.simulation.step_checks import StepChecks
 
 # How long a service waits for the answers to its inquiries about prepared steps
 INQUIRE_MS_MAX = 2_000
@@ -65,6 +61,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self._asked_asleep: Counter[Hashable] = Counter()
         # Prepared steps that it has not asked about, and when their last message was answered
         self._held: dict[tuple[str, str], int] = {}
+        self.step_checks: StepChecks
+        # The `async def` handlers that have run for the request that is arriving at the provider
+        self.handled: list[tuple[Kind, Call]] = []
 
     def boot(self) -> None:
         spec = ParticipantSpec(self.role, "", "", "", self.cluster.run, self.settings())
@@ -78,9 +77,25 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
         operations = dict(super().load_operations(service))
         for name, inner in operations.items():
-            if inner.asks or self.cluster.refusals:
-                operations[name] = _SimulatedOperation(**inner.parts(), inner=inner, service=self)
+            if inner.asks or inner.locks or self.cluster.refusals:
+                real = self._with_observed_handlers(inner) if inner.is_async else inner
+                operations[name] = _SimulatedOperation(**inner.parts(), inner=real, service=self)
         return operations
+
+    def _with_observed_handlers(self, operation: Operation) -> Operation:
+        """A provider acts on the handler that really runs, with the keys that it really gets."""
+
+        def observe(kind: Kind, handler: Callable[..., Any], call: Call, *arguments: Any) -> Any:
+            self.handled.append((kind, call))
+            return handler(call, *arguments)
+
+        first = Kind.PREPARE if operation.prepares else Kind.PERFORM
+        return replace(
+            operation,
+            run=partial(observe, first, operation.run),
+            commit=operation.commit and partial(observe, Kind.COMMIT, operation.commit),
+            rollback=operation.rollback and partial(observe, Kind.ROLLBACK, operation.rollback),
+        )
 
     def open_store(self, spec: ParticipantSpec, _service: Participant) -> Store:
         return Store(self.cluster.stores.open_service(spec.name))
@@ -113,8 +128,15 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     def start_serving(self) -> None:
         self.serving, self._serving_ms = True, self.cluster.now_ms
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
+        runner = self.actor._runner  # noqa: SLF001
+        self.step_checks = StepChecks(self.cluster, runner, self._not_isolated)
+        runner._handle = partial(self.step_checks.handle, runner._handle)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.fire(Failure.SERVICE_REBUILT)
+
+    def _not_isolated(self, text: str) -> None:
+        # Not from here: the runner would take a violation for the handler's error
+        self.loop.call_soon(self.cluster.violation, "I", f"{self.role} {text}")
 
     def dying(self, when: str) -> None:
         batch = self.actor._batch if self.actor else ()  # noqa: SLF001
@@ -129,6 +151,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             key = (command.transaction, command.step)
             if command.kind is Kind.ROLLBACK and key in self._external_calls.values():
                 self.cluster.coverage.fire(Failure.ROLLBACK_DURING_EXTERNAL_CALL)
+            if command.request:
+                self.cluster.requests.setdefault(command.request)
             if command.resolved:
                 self.cluster.outside.resolved(self.role, command)
             self._check_decided(command)
@@ -328,7 +352,7 @@ class _Sender(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SimulatedOperation(Operation):
-    """An operation whose external calls take simulated time, and which a test may have refuse."""
+    """An operation that is observed, calls out in simulated time, and may be made to refuse."""
 
     inner: Operation
     service: SimulatedService
@@ -349,7 +373,10 @@ class _SimulatedOperation(Operation):
             return await self.inner.call_external(command, request)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
-        return self._refusal(command) or self.inner.start(command, state, request, answer)
+        if refused := self._refusal(command):
+            return refused
+        watched = self.service.step_checks.watched(state) if self.locks else state
+        return self.inner.start(command, watched, request, answer)
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
         self.inner.finish(command, state, request, result)
@@ -380,8 +407,10 @@ class _Request:
         self.answer: asyncio.Future[Any] = service.loop.create_future()
         self._service, self._command = service, command
         self._call = partial(operation.call_external, command, request, result)
-        self._key = Call.of(command, undoes_unknown=undoes_unknown(command, result)).request_key
+        # As at its first arrival: a duplicate has the same keys
+        self._handled: list[tuple[Kind, Call]] = []
         cluster = service.cluster
+        cluster.outside.sent(service.role, command, cluster.now_ms, operation.call_ms_max)
         fault, again_ms = cluster.provider_fault(service.role, operation.call_ms_max)
         self._is_answered = fault not in ("late", "lost")
         soon_ms = cluster.rng.between("ask", 1, min(900, operation.call_ms_max))
@@ -393,15 +422,17 @@ class _Request:
     def _arrive(self) -> None:
         service, error, returned = self._service, None, None
         books = service.cluster.outside.books[service.role]
+        service.handled = []
         try:
             with books.opened_for(self._command.transaction, self._command.step):
                 returned = _loop().finish(self._call())
         except Exception as raised:  # noqa: BLE001 - the handler's caller gets it
             error = raised
+        self._handled = self._handled or service.handled
         if error is None and not isinstance(returned, Refused | NotYet):
-            wrong = service.cluster.outside.did(service.role, self._command, self._key)
-            if wrong:
-                service.cluster.violation("X", wrong)
+            for kind, call in self._handled:
+                if wrong := service.cluster.outside.did(service.role, kind, call):
+                    service.cluster.violation("X", wrong)
         if self._is_answered:
             service.after(0, partial(service.loop.run, self._settle, returned, error))
 
@@ -409,6 +440,8 @@ class _Request:
         if self.answer.done():
             return
         if error is None:
+            if self._command.kind is Kind.PREPARE and not isinstance(returned, Refused | NotYet):
+                self._service.cluster.outside.answered(self._service.role, self._command)
             self.answer.set_result(returned)
         else:
             self.answer.set_exception(error)

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.query import bind_queries
+from raytx.actors.runtime.query import Query, bind_queries
 from raytx.orchestrator.checkers.serial_replay import TakenSnapshot
+from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.messages import OutcomeMessage
-from raytx.orchestrator.core.saga import RollbackOrder, Saga, Step
+from raytx.orchestrator.core.saga import RollbackOrder, Saga, Step, encode_plain
 from raytx.orchestrator.core.tx import Abort, Event, Tx
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.testing.contract.harness import Sample
+from raytx.orchestrator.testing.contract.rules import sample_queries, takes_snapshots
 from raytx.orchestrator.testing.simulation.fault_options import (
     Options,
     draw,
     with_contention,
+    with_extras,
     with_waits,
 )
 from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
 
+NO_ARGUMENTS = encode_plain({})
+_REQUESTS_PER_QUERY = 2
 _FORMATS = {
     "date": "2030-01-01",
     "date-time": "2030-01-01T00:00:00Z",
@@ -95,6 +102,8 @@ class Workload:
         options, has_flows = draw(rng), bool(flows_of(self.app))
         if has_flows or self.app.serializable:
             options = with_contention(options, rng)
+        else:
+            options = with_extras(options, rng)
         return with_waits(options, rng) if has_flows else options
 
     def draw_saga(self, rng: SeededRandom, mix: float) -> Saga:
@@ -145,15 +154,27 @@ def is_commuting(service: Participant) -> bool:
 
 
 @lru_cache(maxsize=64)
-def snapshot_queries(app: App) -> list[tuple[str, str]]:
-    """Return service and name of the queries that need no argument and can be replayed."""
-    services = [one for one in app.services if one.is_serializable or is_commuting(one)]
+def queries_for_snapshots(app: App) -> list[tuple[str, Query]]:
+    """Return the queries of the services that can take part in a snapshot, with their names."""
     return [
-        (service.name, name)
-        for service in services
-        for name, query in bind_queries(service).items()
-        if not any(field.is_required() for field in query.request.model_fields.values())
+        (service.name, query)
+        for service in app.services
+        if takes_snapshots(service)
+        for query in bind_queries(service).values()
     ]
+
+
+def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]:
+    """Make the queries of a snapshot, whose fields get values from inputs and requests."""
+    samples = [Sample("", prepares=False, request=payload) for payload in payloads]
+    found = []
+    for service, query in queries_for_snapshots(app):
+        requests = [NO_ARGUMENTS, *sample_queries(query.request, samples)[:_REQUESTS_PER_QUERY]]
+        for request in dict.fromkeys(requests):
+            with suppress(DefiniteError):
+                query.read_request(request)
+                found.append(SnapshotQuery(service, query.name, request))
+    return found
 
 
 @lru_cache(maxsize=64)

@@ -70,9 +70,13 @@ class World(ABC):
             (saga.name, saga.version): saga for saga in app.sagas
         }
         self.decisions = dict(decisions)
+        # By decided transaction, a position of the log that is before its decision
+        self.undecided_at: dict[str, int] = {}
         # Ended transactions as the log last had them, since it may purge them
         self.ended: dict[str, StoredTransaction] = {}
         self.submits: list[Submit] = []
+        # The requests that services have received, in the order of their first arrival
+        self.requests: dict[bytes, None] = {}
         self.answers: list[Answer] = []
         # With the code of the refusal; "" if the event was accepted
         self.signals: list[tuple[Signal, str]] = []

@@ -1,0 +1,122 @@
+"""Checks each message as a service handles it, for mistakes that only rare schedules would show.
+
+A step that ignores a lock, or a commit under an old stamp, does harm only if another transaction or
+a snapshot happens to depend on it. These checks report the mistake itself, with any app's examples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from raytx.actors.runtime.batch import Batch, BatchRunner, Runs, Work
+from raytx.actors.runtime.state import State
+from raytx.orchestrator.core.messages import Command, Kind, Reply
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.testing.simulation.world import World
+
+Handle = Callable[[Work, Batch, Runs], Reply | None]
+
+
+class StepChecks:
+    """Observes the runner of one process; `report` gets the description of a mistake."""
+
+    def __init__(self, world: World, runner: BatchRunner, report: Callable[[str], None]) -> None:
+        self._world, self._runner, self._report = world, runner, report
+        self._watched: _WatchedState | None = None
+
+    def watched(self, state: State) -> State:
+        """Return the state for the handler of a locking step, which notes what it reads."""
+        self._watched = _WatchedState(state)
+        return self._watched
+
+    def handle(self, handle: Handle, work: Work, batch: Batch, runs: Runs) -> Reply | None:
+        command, self._watched = work.command, None
+        reply = handle(work, batch, runs)
+        if reply is not None and reply.lock is None and reply.code != ErrorCode.TOO_LARGE:
+            self._check_reads(command, reply, batch)
+        is_applied = (command.transaction, command.step) in batch.changed
+        if is_applied and command.kind in (Kind.COMMIT, Kind.PERFORM):
+            self._check_stamp(command)
+        return reply
+
+    def _check_reads(self, command: Command, reply: Reply, batch: Batch) -> None:
+        """No vote, refusal or error may rest on a key that another transaction is changing."""
+        state, locks = self._watched, self._runner.locks
+        if state is None or locks is None:
+            return
+        for lock in locks.rows():
+            for key, value in lock.writes.items():
+                if lock.row.transaction == command.transaction:
+                    break
+                if key in state.reads or (
+                    state.has_listed(key) and (value is None) != (batch.state.value(key) is None)
+                ):
+                    self._report(
+                        f"answered {reply.status.name} to {command.transaction} {command.step} "
+                        f"after reading {key!r}, which {lock.row.transaction} is changing"
+                    )
+
+    def _check_stamp(self, command: Command) -> None:
+        """A snapshot from before a decision must be able to undo the batch that applies it."""
+        undo, position = self._runner.undo, self._world.undecided_at.get(command.transaction)
+        if undo is not None and undo.is_valid and position is not None and undo.stamp <= position:
+            self._report(
+                f"would show {command.transaction} in a snapshot at position {position}, "
+                "which is before its decision"
+            )
+
+
+class _WatchedState(State):
+    """Notes the keys that a handler reads, except after its own write, and the ranges it lists."""
+
+    def __init__(self, state: State) -> None:
+        self.reads: set[str] = set()
+        self._state = state
+        self._written: set[str] = set()
+        self._prefixes: list[str] = []
+
+    def has_listed(self, key: str) -> bool:
+        return key.startswith(tuple(self._prefixes))
+
+    def __getitem__(self, key: str) -> Any:
+        self._read(key)
+        return self._state[key]
+
+    def get(self, key: str, default: Any = None) -> Any:
+        self._read(key)
+        return self._state.get(key, default)
+
+    def __contains__(self, key: object) -> bool:
+        self._read(key)
+        return key in self._state
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._state[key] = value
+        self._written.add(key)
+
+    def __delitem__(self, key: str) -> None:
+        self._read(key)
+        del self._state[key]
+        self._written.add(key)
+
+    def __iter__(self) -> Iterator[str]:
+        self._prefixes.append("")
+        return iter(self._state)
+
+    def clear(self) -> None:
+        self._prefixes.append("")
+        self._state.clear()
+
+    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
+        return self._noted(prefix, self._state.scan(prefix, after, limit))
+
+    def _noted(self, prefix: str, items: Iterator[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
+        self._prefixes.append(prefix)
+        for key, value in items:
+            self._read(key)
+            yield key, value
+
+    def _read(self, key: object) -> None:
+        if isinstance(key, str) and key not in self._written:
+            self.reads.add(key)
