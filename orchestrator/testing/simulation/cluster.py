@@ -76,6 +76,10 @@ class SimulatedCluster(Network):
             self.note("clock", f"skips {wall_ms - self.wall_ms} ms")
             self.jumped_ms += wall_ms - self.wall_ms
 
+    def has_requests_under_way(self) -> bool:
+        """Whether the clock has to wait for a caller; in a random schedule it never does."""
+        return False
+
     def served_log(self) -> LogContents | None:
         log = self.log
         return log.contents if log is not None and log.serving else None

@@ -244,7 +244,7 @@ def _wakes_ms(held: Iterable[StoredTransaction]) -> list[int]:
 
 
 def _only_sleepers(cluster: SimulatedCluster) -> bool:
-    if cluster.planned or not flows_of(cluster.app):
+    if cluster.planned or not flows_of(cluster.app) or cluster.has_requests_under_way():
         return False
     return min(_wakes_ms(_held(cluster)), default=0) > cluster.wall_ms
 

@@ -142,6 +142,11 @@ class ScriptedCluster(SimulatedCluster):
         insort(self._alarms, (self.wall_ms + after_ms, action), key=itemgetter(0))
         self._plan_tick()
 
+    def has_requests_under_way(self) -> bool:
+        log = self.served_log()
+        keys = {one.begun.key for one in log.held().values()} if log else set()
+        return bool(self.client.waiting > sum(one.key in keys for one in self.submits))
+
     def kill(self, role: str, *, power: bool) -> None:
         """Crash a role, or the whole deployment, as soon as the running process has finished."""
 
@@ -214,12 +219,9 @@ class ScriptedCluster(SimulatedCluster):
     def _next_wake_ms(self) -> float:
         """Return when a transaction is due next; 0 if one is awake or a request is under way."""
         log = self.served_log()
-        if log is None:
+        if log is None or self.has_requests_under_way():
             return 0
         held = log.held().values()
-        keys = {one.begun.key for one in held}
-        if self.client.waiting > sum(one.key in keys for one in self.submits):
-            return 0
         return min(((one.flow and one.flow.wake_ms) or 0 for one in held), default=inf)
 
     def _report_milestones(self, records: Iterable[tuple[Record, AppendResult]]) -> None:

@@ -391,3 +391,10 @@ def test_the_bench_buffers_writes_and_names_the_holder_of_a_lock() -> None:
         bench.commit("t3", "run")
     with pytest.raises(DefiniteError, match=r"state\['big'\] is the largest"):
         bench.prepare("t5", "run", {"lines": [f"fill big {LOCK_ROW_BYTES_MAX}"]})
+
+
+@pytest.mark.parametrize(("read", "key"), [("get absent", "absent"), ("scan a", None)])
+def test_the_locks_of_a_step_that_only_reads_survive_a_restart(rig, read, key) -> None:
+    assert rig.send(prepare(1, read))[0][1] == "yes"
+    rig.restart()
+    assert rig.send(prepare(2, "put absent 1")) == [(2, "waits", key, 1)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import time
 from datetime import timedelta
@@ -16,6 +17,7 @@ from raytx.orchestrator.testing.contract import flows
 from raytx.orchestrator.testing.contract.events import bodies_of
 from raytx.orchestrator.testing.run_all import Plan, run_all
 from raytx.orchestrator.testing.simulation import crash_sweep
+from raytx.orchestrator.testing.simulation.client import SimulatedClient
 from raytx.testing import Rule, Simulator, Workload, check_app, check_service, given, sweep
 from unit.testing import parcels
 from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of, approval
@@ -79,6 +81,23 @@ def test_the_clock_does_not_skip_while_a_submit_is_delayed() -> None:
     for nth in (1, 2, 3):
         scenario = scenario.message("lose", "exchange", nth=nth)
     scenario.signalled(approval, YES, after=timedelta(hours=1)).expect("COMMITTED")
+
+
+def test_the_clock_does_not_skip_to_a_timeout_while_an_event_is_delayed(monkeypatch) -> None:
+    send = SimulatedClient._signal
+
+    async def send_slowly(client, signal) -> None:
+        await asyncio.sleep(5)
+        await send(client, signal)
+
+    monkeypatch.setattr(SimulatedClient, "_signal", send_slowly)
+    assert SENT.signalled(approval, YES).expect("COMMITTED").signals == ["ACCEPTED"]
+
+
+def test_a_flow_that_begins_later_has_its_own_timeout() -> None:
+    scenario = SENT.submitted("send", PARCEL, key="later", after=timedelta(days=20))
+    ended = scenario.signalled(approval, YES, after=timedelta(days=29)).run()
+    assert (ended.outcome(), ended.outcome("later")) == ("ABORTED", "COMMITTED")
 
 
 def test_many_short_delays_do_not_count_as_a_transaction_that_never_ends() -> None:
