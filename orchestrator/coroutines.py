@@ -1,4 +1,4 @@
-"""Runs an app's coroutine by hand, with no event loop that it could reach."""
+"""Runs an app's coroutine by hand, under a time limit and out of reach of any event loop."""
 
 import asyncio
 import sys
@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from raytx.orchestrator.import_path import source_file_of
+from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError, thread_limit
 
 T = TypeVar("T")
 
@@ -39,6 +40,22 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
     return [one for one in coroutines if one.cr_frame is not None]
 
 
+def interrupt() -> None:
+    """End the code that `NoEventLoop` is running in this thread, as if its time were up."""
+    thread_limit().interrupt()
+
+
+def describe_interruption(error: BaseException) -> str:
+    """Explain why a flow was interrupted; "" for any other error."""
+    if not isinstance(error, TookTooLongError):
+        return ""
+    return (
+        "the flow was interrupted because it did not reach its next step or wait"
+        f"{error.where}: end the loop, catch StepFailed or WaitTimeout instead of using "
+        f"a bare `except:`, and move work that takes over {CALL_S_MAX:g} s into a service"
+    )
+
+
 class NoEventLoop:
     """Stands in for the running loop, and calls `refuse` on any use.
 
@@ -52,13 +69,15 @@ class NoEventLoop:
         self._refuse = refuse
 
     def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function in a context; raises `TookTooLongError` if it does not return in time."""
         running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
         hooks = sys.get_asyncgen_hooks()
         # The real loop's hooks would close the app's async generators in tasks of that loop
         sys.set_asyncgen_hooks(None, None)
         asyncio._set_running_loop(self)  # type: ignore[arg-type]  # noqa: SLF001
         try:
-            return context.run(function, *arguments)
+            result: T = thread_limit().call(context.run, function, *arguments)
+            return result
         finally:
             asyncio._set_running_loop(running)  # noqa: SLF001
             sys.set_asyncgen_hooks(*hooks)

@@ -11,9 +11,9 @@ from pydantic.errors import PydanticUserError
 NESTING_MAX = 64
 # Steps of a saga
 STEPS_MAX = 128
-# Of a flow: its steps, its logged stages, and its encoded results and events together
+# Of a flow: its steps, its waits, and its encoded results and events together
 FLOW_STEPS_MAX = 1_024
-FLOW_STAGES_MAX = 256
+FLOW_WAITS_MAX = 1_024
 FLOW_BYTES_MAX = 16 * 1024 * 1024
 # Encoded body of an event, and the item that tells events of one name apart
 EVENT_BYTES_MAX = 64 * 1024

@@ -11,12 +11,13 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
 from weakref import WeakSet
 
-from raytx.orchestrator.user_code import is_app_file
+from raytx.orchestrator.user_code import app_line, is_app_file
 
 T = TypeVar("T")
 
@@ -32,7 +33,13 @@ _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
 class TookTooLongError(BaseException):
-    """Raised in code that takes too long; `except Exception` does not catch it."""
+    """Raised in code that takes too long; `except Exception` does not catch it.
+
+    Attributes:
+        where: the app's line that was running, in parentheses; "" if it is unknown.
+    """
+
+    where = ""
 
 
 class _UncatchableError(TookTooLongError):
@@ -62,11 +69,14 @@ class TimeLimit:
         self._is_interrupting = self._was_interrupted = False
         self._trapped: set[FrameType] = set()
         self._tracer: Any = None
+        self._where = ""
 
     def run(self, work: Callable[[], T]) -> T | None:
         """Call a function; returns its result, or None if it was interrupted."""
         try:
-            return self.call(work)
+            # Raising at the start of a handler leaves its exception "being handled". Like a flow's
+            # coroutine, a generator keeps that state from the rest of the thread.
+            return self.call(next, (one() for one in (work,)))
         except TookTooLongError:
             return None
 
@@ -84,7 +94,7 @@ class TimeLimit:
                     time.sleep(0)
         finally:
             if self._was_interrupted:
-                self._end_interrupted(sys.exception())
+                self._end_interrupted()
 
     def check(self) -> float:
         """Interrupt the call if its time is over; returns after how many seconds to check again.
@@ -95,6 +105,7 @@ class TimeLimit:
         self._checks = self._checks + 1 if running and running == self._checked else 0
         self._checked = running
         if self._checks >= CHECKS and not self._is_excused():
+            self._note_line()
             self._is_interrupting = True
             # It may have ended since, and another one may have begun
             if self._running == running:
@@ -107,6 +118,7 @@ class TimeLimit:
     def interrupt(self) -> None:
         """Interrupt the current call, if there is one, from its own thread and for good."""
         if self._running:
+            self._note_line()
             self._was_interrupted = True
             raise _UncatchableError
 
@@ -120,8 +132,15 @@ class TimeLimit:
                 frame.f_trace = _Trap(self._trapped, frame)
             sys.settrace(_ignore)
 
+    def _frame(self) -> FrameType | None:
+        return sys._current_frames().get(self._thread)  # noqa: SLF001 - the only way to its stack
+
+    def _note_line(self) -> None:
+        if not self._was_interrupted and (frame := self._frame()) is not None:
+            self._where = app_line(traceback.extract_stack(frame))
+
     def _is_excused(self) -> bool:
-        frame = sys._current_frames().get(self._thread)  # noqa: SLF001 - the only way to its stack
+        frame = self._frame()
         while frame is not None and frame.f_code is not TimeLimit.call.__code__:
             if str(frame.f_globals.get("__name__")).startswith(_EXCUSED):
                 self._checks = 0
@@ -129,12 +148,14 @@ class TimeLimit:
             frame = frame.f_back
         return False
 
-    def _end_interrupted(self, error: BaseException | None) -> NoReturn:
+    def _end_interrupted(self) -> NoReturn:
         try:
             # An exception that is set but not raised yet arrives here, because the interpreter
             # looks for one after every round. Withdrawing it would make Python 3.11 look for ever.
             for _ in range(_ROUNDS):
                 pass
+        except TookTooLongError:
+            pass
         finally:
             self._running = 0
             if self._trapped:
@@ -143,7 +164,9 @@ class TimeLimit:
                 for frame in frames:
                     frame.f_trace = None
                 sys.settrace(self._tracer)
-        raise error if isinstance(error, TookTooLongError) else TookTooLongError
+        error = TookTooLongError()
+        error.where = self._where
+        raise error from None
 
 
 class _Trap:

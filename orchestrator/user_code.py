@@ -130,12 +130,11 @@ def describe_failure(error: BaseException) -> str:
         return text
     # An exception from a library's task has no line of the app, but a group around it may
     raised = max((cause, *groups), key=lambda one: (_has_own_line(one), failed_in_app(one)))
-    return text + line_of_failure(raised, secrets)
+    return text + app_line(traceback.extract_tb(raised.__traceback__), secrets)
 
 
-def line_of_failure(error: BaseException, secrets: Iterable[str] = ()) -> str:
-    """The app's last file, line and source line in a traceback, in parentheses; "" if none."""
-    steps = traceback.extract_tb(error.__traceback__)
+def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:
+    """The app's last file, line and source line in a stack, in parentheses; "" if there is none."""
     if not steps:
         return ""
     at = steps[_own_step([step.filename for step in steps])]

@@ -313,7 +313,7 @@ class BatchRunner:
             # An ASKED row: the provider may have a hold, which nobody would undo after a refusal
             if row is not None:
                 raise _NoOperationError(message) from None
-            return batch.vote(command, ledger.refused(command, code, message, batch.now_ms))
+            return self._refuse(command, batch, code, message)
         if operation.asks and work.answer is UNASKED:
             return self._call_first(work, operation, row, batch)
         if operation.is_async:
@@ -500,7 +500,12 @@ class BatchRunner:
         return operation, read_request(operation, command, accepted=accepted)
 
     def _refuse(self, command: Command, batch: Batch, code: str, message: str) -> Reply:
-        if command.kind is Kind.PREPARE:
+        """Refuse a request or result that does not fit the service's code."""
+        key = (command.transaction, command.step)
+        # An ASKED row must be replaced, since its external effect has been undone
+        has_row = key in batch.changed or key in batch.loaded
+        is_provisional = command.may_park and code != ErrorCode.TOO_LARGE and not has_row
+        if command.kind is Kind.PREPARE and not is_provisional:
             return batch.vote(command, ledger.refused(command, code, message, batch.now_ms))
         return ledger.answer(command, Status.NO, code, message)
 

@@ -180,7 +180,11 @@ class DecisionCheck:
             yield Invariant.KEPT if logged.aborted else Invariant.ATOMIC, says
         elif row.state in ("ROLLED_BACK", "REFUSED", "ASKED") and commits:
             yield Invariant.ATOMIC, says
-        elif row.state == "ROLLED_BACK" and logged.decision is None:
+        elif (
+            row.state == "ROLLED_BACK"
+            and logged.decision is None
+            and not logged.abandoned_ms(row.step)
+        ):
             yield Invariant.ATOMIC, "nothing was decided"
         elif logged.flow and row.step not in logged.flow.steps and service not in self._locking:
             yield Invariant.LEGAL, "no record of its flow has the step"
@@ -194,5 +198,6 @@ class DecisionCheck:
         if (row.finished_ms == 0) is not held or (is_reversed and not held):
             yield f"prepared at {row.prepared_ms} ms, finished at {row.finished_ms} ms"
         decided = row.state in _APPLIED or row.state == "ROLLED_BACK"
-        if decided and (early_ms := logged.decided_ms - row.finished_ms) > self._clock_ms:
+        from_ms = logged.abandoned_ms(row.step) or logged.decided_ms
+        if decided and (early_ms := from_ms - row.finished_ms) > self._clock_ms:
             yield f"it took effect {early_ms} ms before the decision was stored"

@@ -94,6 +94,8 @@ class FlowFacts(msgspec.Struct):
     steps: set[str] = set()
     # Once it has committed: the steps that commit, and those that are performed afterwards
     commits: set[str] = set()
+    # When a stage abandoned each step, by the shard's clock
+    abandoned_ms: dict[str, int] = {}
     # (event, item) of the wait that it sleeps in, and of the events that are stored
     wait: tuple[str, str] | None = None
     events: set[tuple[str, str]] = set()
@@ -102,6 +104,7 @@ class FlowFacts(msgspec.Struct):
         is_next = record.number == self.stages and self.wait is None
         self.stages = record.number + 1
         self.steps.update(step.name for step in record.steps)
+        self.abandoned_ms |= dict.fromkeys(record.abandoned, record.at_ms)
         self.wait = None if record.wait is None else (record.wait.event, record.wait.item)
         return "" if is_next else f"stage {record.number} is not the next one, or the flow sleeps"
 
@@ -144,6 +147,10 @@ class Logged(msgspec.Struct, gc=False):
     @property
     def aborted(self) -> bool:
         return self.decision is Decision.ABORT
+
+    def abandoned_ms(self, step: str) -> int:
+        """Return from when a step may be rolled back without a decision; 0 if it may not."""
+        return self.flow.abandoned_ms.get(step, 0) if self.flow else 0
 
     def commits(self, step: str) -> bool:
         """Return whether the step must take effect; a flow commits without its abandoned steps."""

@@ -81,6 +81,8 @@ class Role(Enum):
     HELD = auto()
     # A flow's step that is rolled back whatever the decision is.
     ABANDONED = auto()
+    # One that a stage has abandoned, so that it may be rolled back before the decision.
+    ABANDONED_EARLY = auto()
     AFTER_COMMIT = auto()
     AFTER_ABORT = auto()
     # An after-abort step that was added or removed while its flow was open.
@@ -141,6 +143,11 @@ _ROWS: Final[Mapping[Role, Mapping[State, frozenset[str]]]] = {
         State.ABORTED: frozenset({"ROLLED_BACK"}),
     },
     Role.ABANDONED: {**_PREPARED_STEP, State.COMMITTING: _UNDOING, State.COMMITTED: _NO_HOLD},
+    Role.ABANDONED_EARLY: {
+        **dict.fromkeys(State, _UNDOING),
+        State.COMMITTED: _NO_HOLD,
+        State.ABORTED: _NO_HOLD,
+    },
     Role.AFTER_COMMIT: {**_NEVER, State.COMMITTING: _NO_ROW | _DONE, State.COMMITTED: _DONE},
     Role.AFTER_ABORT: {**_NEVER, State.ABORTING: _NO_ROW | _DONE, State.ABORTED: _DONE},
     Role.MAYBE_AFTER_ABORT: {
@@ -309,7 +316,10 @@ class _Case(NamedTuple):
             self.row_state, f"is {self.row_state}"
         )
         text = f"step {self.step!r} at {self.service} {has}, but the transaction is {state.name}"
-        if self.role is Role.ABANDONED and State.COMMITTING in _PATHS[state]:
+        if (
+            self.role in (Role.ABANDONED, Role.ABANDONED_EARLY)
+            and State.COMMITTING in _PATHS[state]
+        ):
             text += " without this step"
         elif self.role is Role.HELD:
             text += " and the log has this step's yes vote"
@@ -407,12 +417,12 @@ def _flow_steps(
     steps = _logged(
         [step for stage in records.stages for step in stage.steps] + end.locking, Role.PREPARED
     )
+    commits = set((decided and decided.commits) or ())
     if decided and decided.decision is Decision.COMMIT:
-        for name in steps.keys() - set(decided.commits or ()):
-            steps[name] = steps[name]._replace(role=Role.ABANDONED)
-        return steps | _logged(end.performs, Role.AFTER_COMMIT)
-    for stage in voted.stages:
-        for answer in stage.answers:
-            if not answer.code and answer.step in steps:
-                steps[answer.step] = steps[answer.step]._replace(role=Role.HELD)
-    return steps
+        roles = dict.fromkeys(steps.keys() - commits, Role.ABANDONED)
+        steps |= _logged(end.performs, Role.AFTER_COMMIT)
+    else:
+        answers = (answer for stage in voted.stages for answer in stage.answers)
+        roles = {answer.step: Role.HELD for answer in answers if not answer.code}
+    roles |= dict.fromkeys(records.abandoned().keys() - commits, Role.ABANDONED_EARLY)
+    return {name: one._replace(role=roles.get(name, one.role)) for name, one in steps.items()}

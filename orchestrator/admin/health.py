@@ -19,6 +19,7 @@ from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
@@ -29,6 +30,7 @@ FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
 REFUSAL_SHOWN_MS = 60_000
 LOCK_WAIT_MS_MAX = 10_000
+MESSAGE_CHARS_SHOWN = 500
 # The audit lists older losses too
 LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
@@ -252,9 +254,20 @@ def parked(observed: Observed) -> Iterator[Advice]:
     at_least = "at least " if observed.backlog.parked_more else ""
     for (service, code), count in sorted(observed.backlog.parked.items()):
         where = f" at {service}" if service else ""
+        message = observed.backlog.parked_messages.get((service, code), "")
+        example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
         yield warning(
-            f"{at_least}{count} parked{where}: {code or 'no code'}",
+            f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
             f"`raytx list --parked` lists them; {_REMEDIES.get(code, _REMEDY_OF_OTHERS)}",
+        )
+
+
+def crowded(observed: Observed) -> Iterator[Advice]:
+    for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
+        yield warning(
+            f"no more sleeping flows of {saga} can wake, because too many are awake and undecided",
+            f"`raytx list --saga {saga} --state open --no-sleeping` lists them; fix their "
+            "cause, or raise open_transactions_max. Other sagas are unaffected",
         )
 
 
@@ -265,8 +278,9 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
             yield warning(
                 f"{count} prepared but undecided at {_log_role(actor)} for longer than "
                 "in_doubt_after_ms",
-                "the service asks for the decision automatically; if this persists, a shard is not "
-                "making progress: read logs/shard-*.jsonl",
+                "the service asks for the decision automatically; if this persists, another step "
+                "is failing or a shard is stalled: `raytx list --state preparing` lists the "
+                "transactions, and `raytx show ID` says what each is waiting for",
             )
 
 
@@ -329,6 +343,7 @@ RULES = (
     refusals,
     recovering,
     parked,
+    crowded,
     in_doubt,
     lock_waits,
     unfinished,

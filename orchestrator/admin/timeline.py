@@ -347,6 +347,8 @@ def _flow_event(record: Staged | Signalled | Woken) -> str:
     if record.wait is not None:
         return f"stage {record.number}: wait for {awaited(record.wait)}"
     names = ", ".join(step.name for step in record.steps)
+    if record.abandoned:
+        names = "; ".join(filter(None, (f"roll back {', '.join(record.abandoned)}", names)))
     return f"stage {record.number}: {clipped(names, _NAMES_CHARS_MAX)}"
 
 
@@ -450,6 +452,7 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
     end = (decided and decided.flow) or FlowEnd()
     answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
     answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
+    abandoned = records.abandoned()
     commits = None if decided is None or decided.commits is None else set(decided.commits)
 
     def view(step: LoggedStep, **more: Any) -> StepView:
@@ -467,7 +470,7 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
         )
 
     def is_abandoned(step: LoggedStep) -> bool:
-        return commits is not None and step.name not in commits
+        return step.name in abandoned or (commits is not None and step.name not in commits)
 
     return [
         *(
@@ -621,9 +624,12 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
         voted_ms = 0 if step.state == "ASKED" else step.prepared_ms
         yield _span(Phase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms)
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
+        # A flow rolls back an abandoned step without waiting for its decision
+        is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
-            yield _span(Phase.HELD, step.prepared_ms, view.decided_ms, 0, now_ms)
-        if view.decided_ms:
+            until_ms = step.finished_ms if is_early else view.decided_ms
+            yield _span(Phase.HELD, step.prepared_ms, until_ms, 0, now_ms)
+        if view.decided_ms and not is_early:
             phase = (
                 Phase.COMMIT if view.decision == "COMMIT" and not step.abandoned else Phase.ROLLBACK
             )

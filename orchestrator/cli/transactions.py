@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 from msgspec.structs import asdict
+from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
@@ -34,6 +35,7 @@ from raytx.orchestrator.cli.output import (
     print_result,
     styled_state,
 )
+from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import (
     correct_names,
@@ -77,9 +79,8 @@ def list_transactions(
         print_note("" if found else unknown_code_hint(query.code, log))
     plain = [_summary_json(one) for one in found]
     table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
-    print_result(
-        {"transactions": plain}, table if found else "no matching transactions", as_json=as_json
-    )
+    shown = Group(table, *_parked_messages(found)) if found else "no matching transactions"
+    print_result({"transactions": plain}, shown, as_json=as_json)
 
 
 def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
@@ -105,6 +106,18 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
     return output.make_table(
         *headers, rows=([cells[name](one) for name in headers] for one in found)
     )
+
+
+def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:
+    """Say why the transactions are parked, once for each message: it is too long for a column."""
+    by_message: dict[str, list[str]] = {}
+    for step in (step for one in found for step in one.parked_steps if step.message):
+        message = escape_control_characters(redact(step.message))
+        by_message.setdefault(message, []).append(step.transaction[: output.ID_CHARS])
+    return [
+        Text(first + f" and {len(others)} more" * bool(others) + f": {message}")
+        for message, (first, *others) in by_message.items()
+    ]
 
 
 def _summary_json(one: TransactionSummary) -> dict[str, Any]:

@@ -153,9 +153,7 @@ class Coordinator:
             self._call, self._open, self._protocol, self._recovery
         )
         self._stages = FlowStages(self._call, self._delivery, self._protocol, self._recovery)
-        self._sleepers = Sleepers(
-            *shared, self._protocol, self._recovery, quota=max(1, open_max // 4)
-        )
+        self._sleepers = Sleepers(*shared, self._protocol, self._recovery, open_max=open_max)
         self._signals = Signals(self._call, sagas)
 
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
@@ -250,14 +248,13 @@ class Coordinator:
         effects = self._start_call(now_ms)
         txn = self._open.find(request.key, request.transaction)
         if txn is None:
-            subscriber = Subscriber(caller, None)
-            self._call.look_up(Lookup(subscriber, request.key, request.transaction, None, request))
+            self._signals.look_up(caller, request, is_brief=True)
         elif txn.stage is Stage.NEW:
             self._call.ask_to_retry(caller, "the transaction is not durable yet")
         else:
             records = txn.flow.records if txn.flow else None
             stored = StoredTransaction(txn.begun, txn.state, txn.decided, flow=records)
-            self._signals.signal(caller, request, stored)
+            self._signals.signal(caller, request, stored, is_brief=False)
         return effects
 
     def loaded(self, lookup: Lookup, stored: StoredTransaction | None, now_ms: int) -> Effects:
@@ -271,7 +268,7 @@ class Coordinator:
             unknown = rejection(caller, ErrorCode.UNKNOWN, f"no {what} in the log")
             self._call.answer(caller, lookup.default or unknown)
         elif isinstance(request, SignalRequest):
-            self._signals.signal(caller, request, stored)
+            self._signals.signal(caller, request, stored, is_brief=lookup.is_brief)
         elif request is None or stored.flow is None or stored.decided is not None:
             self._answer(stored, [lookup.subscriber])
         elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:
@@ -283,7 +280,8 @@ class Coordinator:
     def poll_sleepers(self, now_ms: int) -> Effects:
         """Look for sleepers whose wait has timed out; call it regularly."""
         effects = self._start_call(now_ms)
-        self._sleepers.poll()
+        self._signals.expire()
+        self._sleepers.ask_soon()
         self._ask_for_sleepers()
         return effects
 
@@ -405,6 +403,11 @@ class Coordinator:
     def wakes(self) -> int:
         """How many flows have woken since the process began."""
         return self._sleepers.wakes
+
+    @property
+    def crowded(self) -> list[str]:
+        """The sagas whose sleepers cannot wake, because too many of their flows are awake."""
+        return self._sleepers.crowded
 
     @property
     def flow_control(self) -> FlowControl:
@@ -642,15 +645,20 @@ class Coordinator:
             self._stages.on_staged(txn, record)
         else:
             self._sleepers.on_asleep(txn, record, record.wait)
+            self._signals.release(txn.id)
 
     def _on_signalled(self, record: Signalled, result: AppendResult) -> None:
         self._signals.on_appended(record, result)
-        if result.status is not _STORED:
+        if result.status not in (_STORED, AppendStatus.BETWEEN_WAITS):
             return
         txn = self._open.by_id.get(record.transaction)
         if txn is None:
             self._sleepers.ask_soon()
-        elif txn.flow is not None and not txn.flow.records.event(record.event, record.item):
+        elif (
+            result.status is _STORED
+            and txn.flow is not None
+            and not txn.flow.records.event(record.event, record.item)
+        ):
             txn.flow.records.events.append(record)
 
     def _on_decided(self, record: Decided | Staged, result: AppendResult) -> None:
@@ -658,6 +666,7 @@ class Coordinator:
         txn = self._open.by_id.get(record.transaction)
         if isinstance(record, Decided) and record.flow is not None:
             self._sleepers.on_decided(record, result.decided)
+            self._signals.release(record.transaction)
         if txn is None:
             return
         if result.decided is None:

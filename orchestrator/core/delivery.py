@@ -68,6 +68,7 @@ class Delivery:
                 False,
                 progress.execution,
                 exclusive,
+                txn.flow is not None and txn.flow.has_slept,
             )
         )
 

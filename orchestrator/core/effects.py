@@ -154,6 +154,8 @@ class Lookup(NamedTuple):
     default: OutcomeMessage | None = None
     # What the caller wants done, if it does not only wait for the outcome
     request: ActRequest | SignalRequest | None = None
+    # As in `LoadRequest`
+    is_brief: bool = False
 
 
 class LogEvent(NamedTuple):

@@ -17,6 +17,7 @@ from raytx.orchestrator.core.records import (
     FlowEnd,
     FlowRecords,
     LoggedStep,
+    Staged,
     StepAnswer,
 )
 from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
@@ -52,27 +53,57 @@ class FlowProgress:
 
     Attributes:
         records: those that are durable.
+        loaded_events: how many of their events came with them, and so are in the log's order.
         run: the function, while it runs or waits for answers.
-        staging: the steps of the stage that is on its way to the log.
+        staging: the steps to send once the stage that is on its way to the log is durable.
         answers: to the steps that the function waits for, in their order; None until one is known.
+        has_failure: one of those steps has failed.
         is_marked: the log has the whole flow as parked.
         rollbacks: (stage, step) of the rollbacks that others wait for, the latest last.
+        unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
+            holds up later steps at its service.
+        released: those whose acknowledgement the next stage will record.
+        sleep: the stage of a wait that is postponed until those steps are rolled back.
+        due_ms: when to sleep all the same, to give up on the steps beside a failed one, or to retry
+            the parked flow; 0 for never.
+        retries: how often it has been retried automatically.
+        attempts: by step, the attempts before those retries.
     """
 
-    __slots__ = ("answers", "is_marked", "records", "rollbacks", "run", "staging", "unanswered")
+    __slots__ = (
+        "answers",
+        "attempts",
+        "due_ms",
+        "has_failure",
+        "has_slept",
+        "is_marked",
+        "loaded_events",
+        "records",
+        "released",
+        "retries",
+        "rollbacks",
+        "run",
+        "sleep",
+        "staging",
+        "unanswered",
+        "unreleased",
+    )
 
     def __init__(self, records: FlowRecords) -> None:
         self.records = FlowRecords([*records.stages], [*records.wakes], [*records.events])
+        self.has_slept, self.loaded_events = bool(records.wakes), len(records.events)
         self.run: FlowRun | None = None
-        self.staging: list[FlowStep] = []
+        self.staging: list[FlowStep] | None = None
         self.answers: dict[str, StepAnswer | None] = {}
-        self.unanswered = 0
-        self.is_marked = False
+        self.unanswered = self.due_ms = self.retries = 0
+        self.is_marked = self.has_failure = False
+        self.attempts: dict[str, int] = {}
         self.rollbacks: list[tuple[int, str]] = []
-
-    @property
-    def has_slept(self) -> bool:
-        return bool(self.records.wakes)
+        self.unreleased: dict[str, bool] = {}
+        if records.stages:
+            self.unreleased = {name: True for name, done in records.abandoned().items() if not done}
+        self.released: list[str] = []
+        self.sleep: Staged | None = None
 
     @property
     def rolls_back_in_reverse(self) -> bool:
@@ -82,7 +113,7 @@ class FlowProgress:
         """Close the function, if it runs."""
         if self.run is not None:
             self.run.close()
-        self.run, self.staging = None, []
+        self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0
 
     def end_of_abort(self) -> FlowEnd:
         return FlowEnd() if self.run is None else self.run.end_of_abort()

@@ -9,16 +9,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raytx.orchestrator.core import abandoned_steps, resident_flows
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.flow_progress import UNLOGGED, FlowProgress, StagedStep, logged_step
 from raytx.orchestrator.core.flow_run import Commit, Fail, FlowRun, Next, Sleep
-from raytx.orchestrator.core.records import Decided, Decision, Staged, StepAnswer
+from raytx.orchestrator.core.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
 from raytx.orchestrator.core.recovery import Recovery
-from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
-from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage, StepProgress, Transaction
+from raytx.orchestrator.core.two_phase_commit import STEP_TIMEOUTS, TwoPhaseCommit
 from raytx.orchestrator.core.tx import FlowStep
+
+# How long a failed step waits for the others of its stage before the function sees the failure
+SIBLINGS_WAIT_MS = 1_000
+# How long a flow stays awake for the rollbacks of its abandoned steps
+ROLLBACK_WAIT_MS = 1_000
 
 
 class FlowStages:
@@ -32,36 +38,55 @@ class FlowStages:
         protocol.flows = self
 
     def start(self, txn: Transaction) -> None:
-        """Run the function from its first line, also for a new execution."""
+        """Run the function from its first line, or from the wait in which it has stayed open."""
         flow, wall_ms = _flow_of(txn), self._call.wall_ms
+        if flow.unreleased:
+            self._roll_back(txn)
         if flow.run is not None:
-            self._follow(txn, flow.run.restart(wall_ms))
+            run = flow.run
+            following = run.wake(flow.records, wall_ms) if run.is_asleep else run.restart(wall_ms)
+            self._follow(txn, following)
             return
         assert isinstance(txn.saga, Flow)
         flow.run = FlowRun(txn.saga, txn.begun, txn.input, flow.records, self._call.new_context)
+        flow.run.stays_open = len(flow.records.stages) >= resident_flows.STAGES_MIN
         # The function may modify it, so the steps after an abort read the stored one
         txn.input = None
         self._follow(txn, flow.run.start(wall_ms))
 
     def on_staged(self, txn: Transaction, record: Staged) -> None:
-        """A stage with steps is durable: send them, unless the flow was stopped meanwhile."""
+        """A stage without a wait is durable: go on, unless the flow was stopped meanwhile."""
         flow = _flow_of(txn)
         flow.records.stages.append(record)
-        steps, flow.staging = flow.staging, []
+        steps, flow.staging = flow.staging, None
+        if steps is None:
+            for step in record.steps:
+                txn.steps[step.name] = StepProgress(logged_step(step, record.number))
+            return
+        if record.abandoned:
+            flow.unreleased |= dict.fromkeys(record.abandoned, True)
+            self._roll_back(txn)
         if steps:
             self._send(txn, steps)
         else:
-            for step in record.steps:
-                txn.steps[step.name] = StepProgress(logged_step(step, record.number))
+            assert flow.run is not None
+            self._follow(txn, flow.run.answer([], self._call.wall_ms))
 
     def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """Resume the function once all steps that it awaits have voted or failed."""
         flow = _flow_of(txn)
         progress.timeout_ms = NEVER_MS
+        # A timeout must not take the place of an earlier refusal
+        if flow.due_ms and answer.code in STEP_TIMEOUTS and self._answer_early(txn):
+            return
         flow.answers[answer.step] = answer
         flow.unanswered -= 1
         if flow.unanswered:
+            flow.has_failure |= bool(answer.code)
+            if flow.has_failure and not flow.due_ms:
+                self._set_timer(txn, min(self._call.now_ms + SIBLINGS_WAIT_MS, txn.expires_ms))
             return
+        flow.due_ms = 0
         if txn.waits:
             # Before the next record, with which the flow may leave memory
             self._protocol.review_waits(txn)
@@ -69,24 +94,97 @@ class FlowStages:
         answers = [one for one in flow.answers.values() if one is not None]
         self._follow(txn, flow.run.answer(answers, self._call.wall_ms))
 
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
+        """Go on with the rollbacks, steps or sleep that have waited for an abandoned step."""
+        flow, service = _flow_of(txn), progress.step.service
+        abandoned_steps.note_reply(flow, progress)
+        if txn.deciding is not None:
+            return
+        self._roll_back(txn)
+        if flow.sleep is not None and not flow.unreleased:
+            self._sleep(txn, flow.sleep)
+        held_up = [
+            one
+            for one in map(txn.steps.get, flow.answers if flow.run else ())
+            if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
+            if one.step.service == service
+        ]
+        if not abandoned_steps.must_wait(txn, flow, service):
+            for one in held_up:
+                self._protocol.send_prepare(txn, one)
+        elif any(one.timeout_ms == NEVER_MS for one in held_up):
+            self._protocol.hold_if_failing(txn, progress)
+
+    def on_due(self, txn: Transaction) -> None:
+        """The flow's own timer is due; see `FlowProgress.due_ms`."""
+        flow = _flow_of(txn)
+        flow.due_ms = 0
+        if txn.stage is Stage.HELD:
+            self._recovery.retry_held(txn)
+        elif flow.sleep is not None:
+            self._sleep(txn, flow.sleep)
+        else:
+            self._answer_early(txn)
+
+    def _answer_early(self, txn: Transaction) -> bool:
+        """Abandon the unanswered steps if a failed one ends their gather; returns whether so."""
+        flow = _flow_of(txn)
+        assert flow.run is not None
+        why = "another step of its gather failed first"
+        answers = [
+            one or StepAnswer(name, b"", UNANSWERED, why) for name, one in flow.answers.items()
+        ]
+        following = flow.run.answer_early(answers, self._call.wall_ms)
+        if following is None:
+            return False
+        for name in (name for name, answer in flow.answers.items() if answer is None):
+            txn.steps[name].phase = Phase.REFUSED
+            self._delivery.withdraw(txn, txn.steps[name])
+        flow.due_ms = 0
+        self._protocol.review_waits(txn)
+        self._follow(txn, following)
+        return True
+
     def _follow(self, txn: Transaction, following: Next) -> None:
+        flow = _flow_of(txn)
         if isinstance(following, Commit):
             self._commit(txn, following)
         elif isinstance(following, Fail):
             self._fail(txn, following)
+        elif isinstance(following, Sleep) and flow.unreleased:
+            flow.sleep, now_ms = following.record, self._call.now_ms
+            # The deadline must not pass meanwhile
+            self._set_timer(txn, min(now_ms + ROLLBACK_WAIT_MS, (now_ms + txn.expires_ms) // 2))
         elif isinstance(following, Sleep):
-            self._recovery.acquit(txn)
-            self._protocol.unmark_flow(txn)
-            self._call.append(following.record)
+            self._sleep(txn, following.record)
         elif following.record is None:
             self._send(txn, following.steps)
         else:
-            _flow_of(txn).staging = following.steps
-            self._call.append(following.record)
+            flow.staging = following.steps
+            self._log_stage(flow, following.record)
+
+    def _sleep(self, txn: Transaction, record: Staged) -> None:
+        flow = _flow_of(txn)
+        flow.sleep, flow.due_ms = None, 0
+        self._recovery.acquit(txn)
+        self._protocol.unmark_flow(txn)
+        self._log_stage(flow, record)
+
+    def _log_stage(self, flow: FlowProgress, record: Staged) -> None:
+        self._call.append(abandoned_steps.with_released(flow, record) if flow.released else record)
+
+    def _set_timer(self, txn: Transaction, due_ms: int) -> None:
+        _flow_of(txn).due_ms = due_ms
+        self._delivery.arm(txn, due_ms)
+
+    def _roll_back(self, txn: Transaction) -> None:
+        for progress in abandoned_steps.rollbacks_due(txn, _flow_of(txn)):
+            self._protocol.roll_back_abandoned(txn, progress)
 
     def _send(self, txn: Transaction, steps: Sequence[FlowStep]) -> None:
         flow = _flow_of(txn)
         flow.answers, flow.unanswered = {step.name: None for step in steps}, len(steps)
+        flow.has_failure = False
         stage = UNLOGGED if steps[0].locking else len(flow.records.stages) - 1
         for step in steps:
             staged = StagedStep(
@@ -101,10 +199,15 @@ class FlowStages:
             progress = txn.steps[step.name] = StepProgress(staged)
             # After a recovery, it continues its wait on `NotYet`
             progress.waits = step.name in txn.waits
+            if flow.attempts and (before := flow.attempts.get(step.name)):
+                # The numbers go on, but the earlier attempts do not count towards a limit
+                progress.attempt = progress.answered_attempt = progress.polls = before
+                progress.first_sent_ms = self._call.now_ms
             if step.timeout_ms:
                 progress.timeout_ms = self._call.now_ms + step.timeout_ms
                 self._delivery.arm(txn, progress.timeout_ms)
-            self._protocol.send_prepare(txn, progress)
+            if not flow.unreleased or not abandoned_steps.must_wait(txn, flow, step.service):
+                self._protocol.send_prepare(txn, progress)
 
     def _commit(self, txn: Transaction, commit: Commit) -> None:
         decided = Decided(

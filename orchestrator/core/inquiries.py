@@ -8,8 +8,8 @@ from __future__ import annotations
 from raytx.orchestrator.core.executions import execution_of, finishing_execution
 from raytx.orchestrator.core.ids import began_ms_of
 from raytx.orchestrator.core.messages import Command, Inquiry, Kind
-from raytx.orchestrator.core.records import Decided, StoredTransaction
-from raytx.orchestrator.core.transaction import Stage, Transaction, Trust, fate_of
+from raytx.orchestrator.core.records import Decided, FlowRecords, StoredTransaction
+from raytx.orchestrator.core.transaction import Phase, Stage, Transaction, Trust, fate_of
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -26,6 +26,10 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         return settle(inquiry, txn.decided, txn.epoch, resolved=resolved)
     if _is_orphan(txn, inquiry):
         return _release(inquiry, txn.epoch)
+    progress = txn.steps.get(inquiry.step)
+    if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
+        # Its flow has abandoned it
+        return _release(inquiry, txn.epoch)
     if txn.is_waiting or txn.waits_for_lock or txn.stage is Stage.HELD:
         return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
     return None
@@ -35,7 +39,8 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
     """The answer about a transaction that only the log has."""
     if stored.flow is not None and stored.flow.wake_ms is not None:
         # A sleeper needs no locks. If it is cancelled, its holds are rolled back when it wakes
-        return _release(inquiry, epoch) if inquiry.execution else None
+        is_over = inquiry.execution or _may_roll_back(stored.flow, inquiry.step)
+        return _release(inquiry, epoch) if is_over else None
     return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
 
 
@@ -86,6 +91,20 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
         # It may have a stored decision that it has not taken up yet
         return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
     return txn.waits_for_lock or txn.is_parked
+
+
+def _may_roll_back(records: FlowRecords, step: str) -> bool:
+    """Whether a sleeper has abandoned a step, and no other has to be rolled back before it."""
+    abandoned = records.abandoned()
+    if step not in abandoned:
+        return False
+    if not records.stages[0].reversed_rollback:
+        return True
+    for stage in reversed(records.stages):
+        names = {one.name for one in stage.steps}
+        if step in names or not all(abandoned.get(name, True) for name in names):
+            return step in names
+    return False
 
 
 def _release(inquiry: Inquiry, epoch: int) -> Command:

@@ -81,6 +81,9 @@ class Command(Wire, frozen=True):
     execution: int = 0
     # A locking prepare after a restart: its reads take exclusive locks
     exclusive: bool = False
+    # A prepare whose flow is parked if the app's code does not fit it. Such a refusal is not
+    # stored, so that the step can succeed once the code is fixed
+    may_park: bool = False
 
 
 class LockWait(Wire, frozen=True):

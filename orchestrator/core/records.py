@@ -15,6 +15,8 @@ RECORD_SCHEMA = 1
 WAKE_DEADLINE_MS = 24 * 3_600_000
 # The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
+# The code in the answer to a step that its flow stopped waiting for, because its gather had failed
+UNANSWERED = "E_ABANDONED"
 
 
 class Decision(IntEnum):
@@ -81,7 +83,11 @@ class StepAnswer(Wire, frozen=True):
 
 
 class Staged(Wire, frozen=True, tag="stage"):
-    """A stage of a flow: compensating steps, or one wait. Durable before any of them is sent."""
+    """A stage of a flow: compensating steps, one wait, or neither if it only abandons steps.
+
+    It is durable before any of its steps is sent, and before any step that it abandons is rolled
+    back.
+    """
 
     transaction: str
     # From 0
@@ -93,6 +99,16 @@ class Staged(Wire, frozen=True, tag="stage"):
     wait: FlowWait | None = None
     # Only in stage 0, so that a flow can be cancelled when its version is missing
     reversed_rollback: bool = False
+    # Steps of earlier stages that can no longer commit, and are rolled back before the decision
+    abandoned: list[str] = []  # noqa: RUF012
+    # Abandoned steps whose rollback has been acknowledged since the previous stage
+    released: list[str] = []  # noqa: RUF012
+    # False in data formats 4 and 5, in which the branches of a gather shared one context
+    has_branch_contexts: bool = False
+
+    @property
+    def only_abandons(self) -> bool:
+        return not self.steps and self.wait is None
 
 
 class Woken(Wire, frozen=True, tag="woken"):
@@ -102,6 +118,9 @@ class Woken(Wire, frozen=True, tag="woken"):
     stage: int
     at_ms: int
     by_event: bool = False
+    # Never stored. If set, the shard has kept the flow's records, with this many events, and the
+    # answer has only the later ones
+    known_events: int | None = None
 
 
 class Signalled(Wire, frozen=True, tag="signalled"):
@@ -238,7 +257,19 @@ class FlowRecords(Wire, frozen=True):
         return None if self.wake_ms is None else self.stages[-1].wait
 
     def event(self, name: str, item: str) -> Signalled | None:
-        return next((one for one in self.events if (one.event, one.item) == (name, item)), None)
+        # Mostly it is one of the latest
+        for one in reversed(self.events):
+            if one.item == item and one.event == name:
+                return one
+        return None
+
+    def abandoned(self) -> dict[str, bool]:
+        """The steps that stages have abandoned, and whether each is known to be rolled back."""
+        found: dict[str, bool] = {}
+        for stage in self.stages:
+            if stage.abandoned or stage.released:
+                found |= dict.fromkeys(stage.abandoned, False) | dict.fromkeys(stage.released, True)
+        return found
 
     def extended(self, records: Iterable[Staged | Woken | Signalled]) -> FlowRecords:
         """A copy with later records added."""
@@ -296,6 +327,8 @@ class AppendStatus(IntEnum):
     REFUSED = 6
     # The event would take its flow beyond the limits on events; nothing was stored
     TOO_LARGE = 7
+    # The event's wait has timed out, but the flow may wait for it again; nothing was stored
+    BETWEEN_WAITS = 8
 
 
 class AppendResult(Wire, frozen=True):
@@ -363,13 +396,17 @@ class DueRequest(Wire, frozen=True):
     partitions: list[int]
     # Wall clock, Unix ms
     now_ms: int
-    # At most so many undecided ones, the earliest first. Decided ones do not count against it
+    # At most so many undecided ones of each saga, the earliest first. Decided ones do not count
     limit: int
+    # The sagas that have another limit
+    limits: dict[str, int] = {}  # noqa: RUF012
 
 
 class DueSleeper(Wire, frozen=True):
     transaction: str
     stage: int
+    # Empty for one that was cancelled, which no limit applies to
+    saga: str = ""
 
 
 class LoadRequest(Wire, frozen=True):
@@ -380,6 +417,8 @@ class LoadRequest(Wire, frozen=True):
     # For an undecided sleeper, the answer has only its id. After a start, services ask about the
     # holds of all sleepers, and reading their records would slow down new transactions
     sleepers_by_id: bool = False
+    # The answer leaves out the stages, wakes and events of flows, which may be many
+    is_brief: bool = False
 
 
 class TakeRequest(Wire, frozen=True):

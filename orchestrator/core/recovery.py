@@ -37,6 +37,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall, LogEvent, Subscriber
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.flow_progress import FlowProgress
+from raytx.orchestrator.core.flow_run import FlowRun
 from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of, partition_of
 from raytx.orchestrator.core.records import (
     WAKE_DEADLINE_MS,
@@ -70,7 +71,13 @@ BATCH_MAX = 128
 ACTIVE_MAX = 4_096
 ACTIVE_MS = 1_000
 # A flow that is parked with one of these codes runs again after a restart, which may bring the fix
-_FAULTS = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
+_FAULTS = (
+    ErrorCode.FLOW_FAILED,
+    ErrorCode.REPLAY,
+    ErrorCode.UNKNOWN_SAGA,
+    ErrorCode.INVALID_INPUT,
+    ErrorCode.SERVICE_ERROR,
+)
 
 
 class Recovery:
@@ -148,7 +155,7 @@ class Recovery:
         self._protocol.report_outcome(txn)
 
     def retry_held(self, txn: Transaction) -> None:
-        """An operator resumes a transaction that is parked before its decision."""
+        """Resume a transaction that is parked before its decision."""
         if not self._release(txn):
             return
         txn.deadline_ms = self._call.now_ms + txn.duration_ms
@@ -222,9 +229,14 @@ class Recovery:
         if self._is_on_trial(txn):
             self._end_trial(txn)
 
-    def restore_now(self, stored: StoredTransaction) -> Transaction:
-        """Restore a stored transaction and resume it at once, unless it waits for a trial."""
+    def restore_now(self, stored: StoredTransaction, run: FlowRun | None = None) -> Transaction:
+        """Restore a stored transaction and resume it at once, unless it waits for a trial.
+
+        `run` is the function of a flow that has stayed open while it slept.
+        """
         pending = self._restore(stored)
+        if pending.txn.flow is not None:
+            pending.txn.flow.run = run
         if pending.may_resume:
             self._resume(pending.txn, stored)
         return pending.txn
@@ -251,8 +263,7 @@ class Recovery:
     def _release(self, txn: Transaction) -> bool:
         if txn.stage is not Stage.HELD:
             return False
-        txn.start_over()
-        self._open.update_slot(txn)
+        self._protocol.start_over(txn)
         if txn.flow is None or not txn.flow.is_marked:
             self._unmark(txn)
         return True

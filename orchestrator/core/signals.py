@@ -1,15 +1,21 @@
 """Events for flows: each is validated against its transaction's version, then sent to the log.
 
-The log decides whether an event is the first of its name and whether it is in time.
+The log decides whether an event is the first of its name and whether it is in time. An event
+whose wait has timed out is held here while the flow runs, because the flow may wait for it again.
+It goes to the log once more when the flow next waits or is decided.
+
+To accept an event, the shard needs none of the flow's other records. It loads them only before a
+refusal, since the event may be a repeat of one that was accepted under an older model.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.effects import CoreCall, ReplyTo
+from raytx.orchestrator.core.effects import NOT_THE_OWNER, CoreCall, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import SignalRequest
@@ -34,43 +40,91 @@ from raytx.orchestrator.limits import (
     escape_control_characters,
 )
 
+# The sender of an event that is held for this long is asked to send it again, as it may be gone
+HELD_MS_MAX = 10_000
+
+
+class _Sender(NamedTuple):
+    caller: ReplyTo
+    # Set if the event has not been compared with the flow's records
+    unchecked: SignalRequest | None
+
 
 class Signals:
-    """Handles `SignalRequest`s for transactions whose Begun is durable."""
+    """Handles `SignalRequest`s for transactions whose Begun is durable.
+
+    Attributes:
+        held: by transaction, the events that wait for the flow's next wait or its decision.
+    """
 
     def __init__(self, call: CoreCall, sagas: Mapping[tuple[str, int], Saga]) -> None:
         self._call, self._sagas = call, sagas
-        # The callers of each record that is on its way to the log
-        self._callers: dict[Signalled, list[ReplyTo]] = {}
+        # The senders of each record that is held or on its way to the log
+        self._senders: dict[Signalled, list[_Sender]] = {}
+        self.held: dict[str, list[tuple[Signalled, int]]] = {}
 
-    def signal(self, caller: ReplyTo, request: SignalRequest, stored: StoredTransaction) -> None:
-        """Append the event, or refuse it."""
+    def look_up(self, caller: ReplyTo, request: SignalRequest, *, is_brief: bool) -> None:
+        """Load a transaction that is not in memory; `signal` gets the answer."""
+        subscriber = Subscriber(caller, None)
+        lookup = Lookup(subscriber, request.key, request.transaction, None, request, is_brief)
+        self._call.look_up(lookup)
+
+    def signal(
+        self, caller: ReplyTo, request: SignalRequest, stored: StoredTransaction, *, is_brief: bool
+    ) -> None:
+        """Append the event, or refuse it. With `is_brief`, `stored` lacks the flow's records."""
         try:
             body = self._body_of(request, stored)
         except DefiniteError as error:
-            self._call.reject(caller, error.code, error.message)
+            if is_brief and stored.flow is not None:
+                self.look_up(caller, request, is_brief=False)
+            else:
+                self._call.reject(caller, error.code, error.message)
             return
         sender = escape_control_characters(request.sender[:WHO_CHARS_MAX])
         record = Signalled(
             stored.begun.transaction, request.event, request.item, body, sender, self._call.wall_ms
         )
-        callers = self._callers.setdefault(record, [])
-        if not callers:
+        senders = self._senders.setdefault(record, [])
+        if not senders:
             self._call.append(record)
-        callers.append(caller)
+        senders.append(_Sender(caller, request if is_brief else None))
 
     def on_appended(self, record: Signalled, result: AppendResult) -> None:
-        for caller in self._callers.pop(record, []):
+        if result.status is AppendStatus.BETWEEN_WAITS:
+            if record in self._senders:
+                until_ms = self._call.now_ms + HELD_MS_MAX
+                self.held.setdefault(record.transaction, []).append((record, until_ms))
+            return
+        for caller, unchecked in self._senders.pop(record, []):
             if result.status is AppendStatus.STORED:
                 self._call.accept(caller, record.transaction)
+            elif result.status is AppendStatus.CONFLICT and unchecked is not None:
+                self.look_up(caller, unchecked, is_brief=False)
             else:
                 self._call.reject(caller, *_refusal(record, result))
 
+    def release(self, transaction: str) -> None:
+        """A flow has begun to wait or is decided: the log can now answer its held events."""
+        for record, _ in self.held.pop(transaction, []):
+            self._call.append(record)
+
+    def expire(self) -> None:
+        for transaction, held in list(self.held.items()):
+            while held and held[0][1] <= self._call.now_ms:
+                self._ask_to_retry(held.pop(0)[0], "the flow may still wait for this event again")
+            if not held:
+                del self.held[transaction]
+
     def hand_over(self, partitions: Collection[int]) -> None:
         """Another shard owns these partitions: ask the callers to send their events again."""
-        for record in [one for one in self._callers if partition_of(one.transaction) in partitions]:
-            for caller in self._callers.pop(record):
-                self._call.ask_to_retry(caller)
+        for record in [one for one in self._senders if partition_of(one.transaction) in partitions]:
+            self.held.pop(record.transaction, None)
+            self._ask_to_retry(record, NOT_THE_OWNER)
+
+    def _ask_to_retry(self, record: Signalled, why: str) -> None:
+        for sender in self._senders.pop(record):
+            self._call.ask_to_retry(sender.caller, why)
 
     def _body_of(self, request: SignalRequest, stored: StoredTransaction) -> bytes:
         """The body as the event's model encodes it, so that equal events have equal bytes.

@@ -84,7 +84,7 @@ class Stage(IntEnum):
     QUEUED = 2
     RESUMED = 3
     # Parked until an operator retries or cancels it: its decision may be lost, or it is a flow that
-    # has slept and whose function has a fault
+    # has slept and has met a fault in the app's code
     HELD = 4
 
 
@@ -111,7 +111,7 @@ class Phase(IntEnum):
     REFUSED = 3
     # The rollback of an execution that restarts is sent
     RELEASING = 4
-    # Commit, rollback or perform sent
+    # Commit, rollback or perform sent; before the decision, only for an abandoned step
     FINISHING = 5
     # Acknowledged
     DONE = 6
@@ -120,7 +120,7 @@ class Phase(IntEnum):
 # Bound once, since these are needed for every message: see `two_phase_commit`
 _PREPARING, _WAITING, _VOTED, _DONE = State.PREPARING, Phase.WAITING, Phase.YES, Phase.DONE
 _PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
-_QUEUED = Stage.QUEUED
+_QUEUED, _FINISHING = Stage.QUEUED, Phase.FINISHING
 # By decision
 _EVENTS = (Event.COMMIT_DURABLE, Event.ABORT_DURABLE)
 
@@ -194,7 +194,7 @@ class Transaction(msgspec.Struct, eq=False):
         if saga is None:
             self.may_be_parked = True
         if self.flow is not None:
-            self.steps = {step.name: StepProgress(step) for step in self.flow.logged_steps()}
+            self.steps = _logged_progress(self.flow) if self.flow.records.stages else {}
         elif saga is not None:
             self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
             self.votes_missing = self.unapplied = len(saga.prepares)
@@ -223,9 +223,11 @@ class Transaction(msgspec.Struct, eq=False):
         self.__post_init__()
 
     def stop_preparing(self) -> None:
-        """Stop the timers of all steps, their waits for locks, and a flow's function."""
+        """Stop the timers of all prepares, their waits for locks, and a flow's function."""
         for progress in self.steps.values():
-            progress.due_ms = progress.timeout_ms = NEVER_MS
+            # The rollback of an abandoned step goes on
+            if progress.phase is not _FINISHING:
+                progress.due_ms = progress.timeout_ms = NEVER_MS
         if self.execution is not None:
             self.execution.waiters.clear()
         if self.flow is not None:
@@ -243,7 +245,7 @@ class Transaction(msgspec.Struct, eq=False):
         if self.flow is not None:
             added += self.flow.finish(decided, () if self.saga else self.begun.after_abort)
         self.steps |= {one.name: StepProgress(one) for one in added if one.name not in self.steps}
-        self.unfinished = len(self.steps)
+        self.unfinished = sum([p.phase is not _DONE for p in self.steps.values()])
         self.performs_waiting = sum(p.step.is_performed for p in self.steps.values())
         self.unapplied = self.unfinished - self.performs_waiting
 
@@ -535,6 +537,10 @@ class OpenTransactions:
             if not self.waiting[saga]:
                 del self.waiting[saga]
 
+    def is_idle(self, transaction: str) -> bool:
+        """Whether a transaction is parked or waiting, and so takes only a part of a slot."""
+        return transaction in self._idle
+
     def crowding(self, slots_max: int) -> dict[str, int]:
         """The sagas with most of the waiting transactions, once all of those fill so many slots."""
         counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
@@ -583,6 +589,13 @@ class Timers:
     def next_ms(self) -> int | None:
         """When to call `due` next; None if there is no timer."""
         return self._order[0] * BUCKET_MS if self._order else None
+
+
+def _logged_progress(flow: FlowProgress) -> dict[str, StepProgress]:
+    steps = {step.name: StepProgress(step) for step in flow.logged_steps()}
+    for name in flow.records.abandoned().keys() - flow.unreleased.keys():
+        steps[name].phase, steps[name].kind = _DONE, Kind.ROLLBACK
+    return steps
 
 
 def durable_event(decision: Decision) -> Event:

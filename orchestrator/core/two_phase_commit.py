@@ -23,7 +23,7 @@ from raytx.orchestrator.core.executions import (
 from raytx.orchestrator.core.flow_progress import UNLOGGED, StagedStep
 from raytx.orchestrator.core.messages import Kind, Reply, Status
 from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State, StepAnswer
-from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
+from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX, RetryPolicy
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -50,6 +50,14 @@ from raytx.orchestrator.limits import clipped
 APPLY_WAIT_MS = 1_000
 # A timer takes memory until it is due, and most flows end or sleep long before their deadline
 FIRST_TIMER_MS = 1_000
+# A flow that has slept is parked when a handler has raised at this attempt, after a few seconds
+FAULT_ATTEMPTS = 8
+# It is then retried after a pause that doubles each time
+FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
+# Refusals that come from the app's code not fitting a request, and not from a business rule
+_MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
+# The codes of a step that failed without having been refused
+STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
 
 # Members of enums that are needed for every message, bound once: looking one up costs as much as
 # calling a function. Other modules of the core do the same.
@@ -80,6 +88,12 @@ class FlowDriver(Protocol):
 
     def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """A step has voted or failed."""
+
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
+        """A service has replied to the rollback of an abandoned step before the decision."""
+
+    def on_due(self, txn: Transaction) -> None:
+        """The flow's own timer is due."""
 
 
 class TwoPhaseCommit:
@@ -159,6 +173,8 @@ class TwoPhaseCommit:
             self._on_vote(txn, progress, reply)
         elif progress.phase is _FINISHING:
             self._on_finish_reply(txn, progress, reply)
+            if txn.decided is None:
+                self.flows.on_rollback_reply(txn, progress)
         elif progress.phase is Phase.RELEASING:
             self._on_release_reply(txn, progress, reply)
         if txn.waits:
@@ -169,9 +185,13 @@ class TwoPhaseCommit:
     ) -> None:
         """Propose ABORT, unless there is a decision or one is on its way to the log.
 
-        `progress` is the step that caused the abort, if one did.
+        `progress` is the step that caused the abort, if one did. If it did so because its handler
+        raises, a flow that has slept is parked instead.
         """
         if txn.deciding is not None or txn.decided is not None:
+            return
+        if progress and code in STEP_TIMEOUTS and _is_parked_by(txn, progress):
+            self._hold_for_service(txn, progress, progress.error_message)
             return
         step = progress.step if progress else None
         attempts = progress.tries if progress else 0
@@ -202,18 +222,48 @@ class TwoPhaseCommit:
                 return
         self._call.append(decided)
 
-    def on_fault(self, txn: Transaction, code: str, message: str) -> None:
+    def on_fault(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
         """The app's code fails for an undecided transaction: abort it, unless it has slept.
 
         A flow that has slept is parked with its holds, so that a bad release cannot abort weeks of
         transactions.
         """
-        if txn.flow is None or not txn.flow.has_slept or txn.decision_may_be_lost:
+        if txn.flow is None or not _parks_on_fault(txn):
             self.decide_abort(txn, code, message)
             return
         txn.stop_preparing()
         txn.deadline_ms, txn.flow.is_marked = NEVER_MS, True
-        self._hold(txn, code, message)
+        self._hold(txn, code, message, service)
+
+    def hold_if_failing(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Park a flow that has slept if this step's handler keeps raising; returns whether it did.
+
+        A step with a limit of its own is left to reach it, since the flow may have a fallback.
+        """
+        if not _is_parked_by(txn, progress):
+            return False
+        assert txn.flow is not None
+        has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
+        # The retry of a parked flow gives its locks back at the first error
+        attempts_min = 1 if txn.flow.is_marked else FAULT_ATTEMPTS
+        if has_limit or progress.attempt - progress.polls < attempts_min:
+            return False
+        self._hold_for_service(txn, progress, progress.error_message)
+        return True
+
+    def start_over(self, txn: Transaction) -> None:
+        """Forget the votes and attempts of a parked transaction, as a restart does."""
+        for progress in txn.steps.values():
+            self.flow_control.stop_waiting(progress)
+        if txn.flow is not None:
+            txn.flow.due_ms = 0
+        txn.start_over()
+        self._open.update_slot(txn)
+
+    def roll_back_abandoned(self, txn: Transaction, progress: StepProgress) -> None:
+        """Roll back a flow's step before the decision, once a durable stage has abandoned it."""
+        self._call.effects.urgent.add(progress.step.service)
+        self._send_finish(txn, progress, _ROLLBACK)
 
     def hold_lost_decision(self, txn: Transaction, detail: str = "") -> None:
         """Park an undecided transaction whose decision the log may have lost."""
@@ -376,6 +426,8 @@ class TwoPhaseCommit:
     def on_due(self, txn: Transaction) -> None:
         """A timer of the transaction is due: its deadline, attempts to retry, or its outcome."""
         now_ms = self._call.now_ms
+        if txn.flow is not None and 0 < txn.flow.due_ms <= now_ms:
+            self.flows.on_due(txn)
         if txn.state is State.PREPARING and txn.deciding is None and now_ms >= txn.expires_ms:
             self._abort_at_deadline(txn)
         # A flow that gives up on a step may add others
@@ -433,20 +485,35 @@ class TwoPhaseCommit:
         txn.armed_ms = NEVER_MS
         due_ms = min((min(p.due_ms, p.timeout_ms) for p in txn.steps.values()), default=NEVER_MS)
         if txn.state is State.PREPARING and txn.deciding is None:
-            due_ms = min(due_ms, txn.expires_ms)
+            due_ms = min(due_ms, txn.expires_ms, (txn.flow and txn.flow.due_ms) or NEVER_MS)
         self._delivery.arm(txn, due_ms)
 
-    def _hold(self, txn: Transaction, code: str, message: str) -> None:
-        """Park an undecided transaction until an operator retries or cancels it."""
+    def _hold_for_service(self, txn: Transaction, progress: StepProgress, why: str) -> None:
+        """Park a flow whose step cannot run, and retry it regularly: the error may pass."""
+        step, flow = progress.step, txn.flow
+        assert flow is not None
+        message = clipped(f"step {step.name!r} failed at {step.service}: {why}")
+        self.on_fault(txn, ErrorCode.SERVICE_ERROR, message, step.service)
+        flow.retries, flow.attempts[step.name] = flow.retries + 1, progress.attempt
+        pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(flow.retries, txn.id)
+        flow.due_ms = self._call.now_ms + pause_ms
+        self._delivery.arm(txn, flow.due_ms)
+
+    def _hold(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
+        """Park an undecided transaction until it is retried or cancelled."""
         txn.stage = Stage.HELD
         for progress in txn.steps.values():
             progress.waits = False
+            if progress.phase is _SENT:
+                # Nothing is left that could take its vote
+                progress.phase = Phase.REFUSED
             if progress.awaits_service or progress.awaits_outside:
                 self.flow_control.stop_waiting(progress)
         self.executions.release_idle(txn)
         self.review_waits(txn)
-        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, self._call.wall_ms))
-        self._delivery.log(txn, "parked", "ERROR", code=code, message=message)
+        wall_ms = self._call.wall_ms
+        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, wall_ms, service))
+        self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
 
     def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:
         # A flow forgets the steps of its earlier executions
@@ -531,6 +598,9 @@ class TwoPhaseCommit:
         A flow cannot do without a locking step: a refusal keeps no read locks, so a fallback that
         is based on it would not be serializable.
         """
+        if code in _MISFITS and _parks_on_fault(txn):
+            self._hold_for_service(txn, progress, f"{code}: {message}")
+            return
         if txn.flow is None or progress.step.service in self._serializable:
             self.decide_abort(txn, code, message, progress)
             return
@@ -561,6 +631,8 @@ class TwoPhaseCommit:
         if failed and policy.exhausted(progress.attempt - progress.polls):
             self._fail_step(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress))
             return
+        if self.hold_if_failing(txn, progress):
+            return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
         self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
 
@@ -574,6 +646,8 @@ class TwoPhaseCommit:
         """Abort a transaction whose deadline has passed, or that has held locks for too long."""
         # Sent, or held back
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
+        # The rollback of an abandoned step is to blame only if a prepare has waited for it
+        pending = [p for p in pending if p.phase is not _FINISHING] or pending
         if self._call.now_ms < txn.deadline_ms:
             why = describe_hold(txn)
         elif failing := next((p for p in pending if p.error_code), None):
@@ -592,6 +666,8 @@ class TwoPhaseCommit:
             return
         progress.phase, progress.due_ms = _DONE, NEVER_MS
         self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+        if txn.decided is None:
+            return
         if progress.resolved:
             # `resolve` has counted it as finished
             txn.unsettled -= 1
@@ -614,7 +690,7 @@ class TwoPhaseCommit:
             self.end_if_done(txn)
 
     def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        if reply.status is Status.VIOLATION:
+        if reply.status is Status.VIOLATION and txn.decided is not None:
             # Retrying it would not help
             progress.due_ms = NEVER_MS
             self.flow_control.on_transient(progress, self._call.now_ms)
@@ -646,7 +722,8 @@ class TwoPhaseCommit:
 
     def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Mark a step as one that needs an operator; its message is retried slowly."""
-        if progress.parked or txn.ended:
+        # An operator can resolve a step only after the decision
+        if progress.parked or txn.ended or txn.decided is None:
             return
         progress.parked = txn.may_be_parked = True
         self._open.update_slot(txn)
@@ -803,6 +880,15 @@ class TwoPhaseCommit:
         if txn.callers and self._apply_wait_ms and not step.is_performed:
             self._call.effects.urgent.add(step.service)
         self._delivery.send_first(txn, progress, kind, request)
+
+
+def _parks_on_fault(txn: Transaction) -> bool:
+    return txn.flow is not None and txn.flow.has_slept and not txn.decision_may_be_lost
+
+
+def _is_parked_by(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether the step's handler has raised at its last attempt, in a flow that this can park."""
+    return progress.error_code == ErrorCode.SERVICE_ERROR and _parks_on_fault(txn)
 
 
 def _performs_to_try(

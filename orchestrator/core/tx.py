@@ -10,16 +10,23 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from operator import call
 from types import CoroutineType
 from typing import Any, Concatenate, Generic, NamedTuple, NoReturn, TypeVar, overload
 
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.orchestrator.core.records import StepAnswer
+from raytx.orchestrator.core.records import UNANSWERED, StepAnswer
 from raytx.orchestrator.core.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.core.saga import NAME
-from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site, unfinished
+from raytx.orchestrator.coroutines import (
+    ASYNCIO_IN_A_FLOW,
+    CallSite,
+    caller_site,
+    interrupt,
+    unfinished,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
@@ -32,7 +39,7 @@ from raytx.orchestrator.limits import (
     escape_control_characters,
     has_control_characters,
 )
-from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.user_code import branch_context, fresh_context
 from raytx.orchestrator.values.codec import (
     codec_of,
     decode_plain,
@@ -54,6 +61,8 @@ Pending = Coroutine[object, None, T]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
+# A function that has caught this many `FlowError`s is in a loop that will not end
+_MISUSES_MAX = 100
 
 
 class NoResult:
@@ -224,10 +233,14 @@ class Asked:
 
     __slots__ = (
         "_counts",
+        "_misuses",
+        "abandoned",
         "awaitables",
         "events",
+        "failed_gather",
         "fatal",
         "gathers",
+        "has_branch_contexts",
         "is_running",
         "now_ms",
         "performs",
@@ -244,15 +257,22 @@ class Asked:
         self.awaitables: dict[Coroutine[Any, Any, Any], CallSite | FlowStep] = {}
         # For each `gather` whose branch is running, the steps that it has begun
         self.gathers: list[list[FlowStep]] = []
-        # A `FlowError`, or the exception of a `gather` with a locking step. It ends the flow
-        self.fatal: BaseException | None = None
+        # The names of the compensating steps that were sent and cannot commit, in that order
+        self.abandoned: list[str] = []
+        # The first rule that the function has broken, which ends the flow
+        self.fatal: FlowError | None = None
+        # A `gather` that raised after its locking steps had run, so that the flow has to abort
+        self.failed_gather: CallSite | None = None
         # Whether the function is running now, and is not being closed
         self.is_running = False
+        self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
+        self._misuses = 0
 
     def checked(self) -> Asked:
         """Return itself if its function is the caller; otherwise fail only the caller."""
         if not self.is_running:
+            self._count_misuse()
             raise FlowError(
                 "this tx has ended or belongs to another flow: pass it as an argument, and do not "
                 "use it in `finally` or keep it in shared state"
@@ -262,7 +282,18 @@ class Asked:
     def refuse(self, message: str) -> NoReturn:
         error = FlowError(message)
         self.fatal = self.fatal or error
+        self._count_misuse()
         raise error
+
+    def abandon(self, steps: list[FlowStep], site: CallSite) -> None:
+        """Give up the steps that the branches of a failed `gather` have begun."""
+        for step in steps:
+            if step.answer is not None and not step.abandoned:
+                if step.locking:
+                    self.failed_gather = self.failed_gather or site
+                else:
+                    self.abandoned.append(step.name)
+            step.abandoned = True
 
     def target_of(self, handler: Any) -> Target:
         key = handler
@@ -333,6 +364,11 @@ class Asked:
                 if not origin.abandoned:
                     return origin.site
         return None
+
+    def _count_misuse(self) -> None:
+        self._misuses += 1
+        if self._misuses > _MISUSES_MAX:
+            interrupt()
 
     def _name(self, name: str) -> str:
         if not isinstance(name, str) or not NAME.fullmatch(name):
@@ -409,8 +445,8 @@ class Tx:
             An awaitable of the handler's result.
 
         Raises:
-            StepFailed: the step was refused or timed out, and will be rolled back. The failure of a
-                step at a `SerializableService` cannot be caught: it aborts the flow.
+            StepFailed: the step was refused or timed out, and is rolled back. The failure of a step
+                at a `SerializableService` cannot be caught: it aborts the flow.
         """
         asked = self._asked.checked()
         target = asked.target_of(handler)
@@ -438,20 +474,23 @@ class Tx:
     def gather(self, *branches: Any) -> Pending[tuple[Any, ...]]:
         """Run steps, or coroutines that await steps, in parallel.
 
+        Branches advance in lockstep: none sends its next step until the current steps of all have
+        been answered. Each has its own context variables and decimal context.
+
         If a branch raises, `gather` raises the same exception, and the steps of all branches are
-        rolled back even if the flow goes on to commit.
+        rolled back at once. If one of them was a locking step, the flow must abort.
 
         Returns:
             An awaitable of the branches' results, in the order of the arguments.
         """
-        asked = self._asked.checked()
+        asked, site = self._asked.checked(), caller_site()
         for branch in branches:
             if not isinstance(branch, CoroutineType):
                 asked.refuse(
                     f"tx.gather takes steps or coroutines, not a {type(branch).__name__}: unpack "
                     "a list or generator with *"
                 )
-        return asked.track(self._run_branches(branches), caller_site())
+        return asked.track(self._run_branches(branches, site), site)
 
     @overload
     def after_commit(
@@ -500,7 +539,8 @@ class Tx:
     ) -> Pending[BodyT]:
         """Sleep until an event arrives. The steps so far keep their holds.
 
-        An event that was sent before the wait began is not lost.
+        An event that was sent before the wait began is not lost. Each event satisfies one wait, so
+        give each wait for the same kind of event its own `item`.
 
         Args:
             event: one of the flow's `events`.
@@ -542,9 +582,9 @@ class Tx:
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
         for begun in self._asked.checked().gathers:
             begun.append(step)
-        await Ask([step])
-        answer = step.answer
-        assert answer is not None
+        # Such a branch stands still until another one has failed its `gather`
+        while (answer := step.answer) is None or answer.code == UNANSWERED:
+            await Ask([step])
         if answer.code:
             raise StepFailed(answer.code, answer.message, step.service, step.name)
         return target.read_result(answer.result)
@@ -561,29 +601,30 @@ class Tx:
         return event.read(wait.body)
 
     async def _run_branches(
-        self, branches: tuple[Coroutine[Any, Any, Any], ...]
+        self, branches: tuple[Coroutine[Any, Any, Any], ...], site: CallSite
     ) -> tuple[Any, ...]:
         """Advance the branches in lockstep, so that the order of the replies does not matter."""
         begun: list[FlowStep] = []
-        running = dict(enumerate(branches))
+        has_contexts = self._asked.has_branch_contexts
+        running = {
+            index: (branch, branch_context().run if has_contexts else call)
+            for index, branch in enumerate(branches)
+        }
         results: list[Any] = [None] * len(branches)
         try:
             while steps := self._resume_all(running, results, begun):
                 await Ask(steps)
-        except Exception as error:
-            for step in begun:
-                step.abandoned = True
-            if any(step.locking for step in begun):
-                self._asked.fatal = self._asked.fatal or error
+        except Exception:
+            self._asked.abandon(begun, site)
             raise
         finally:
-            for branch in running.values():
-                branch.close()
+            for branch, run in running.values():
+                run(branch.close)
         return tuple(results)
 
     def _resume_all(
         self,
-        running: dict[int, Coroutine[Any, Any, Any]],
+        running: dict[int, tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
         results: list[Any],
         begun: list[FlowStep],
     ) -> list[FlowStep]:
@@ -593,9 +634,9 @@ class Tx:
         gathers = self._asked.checked().gathers
         gathers.append(begun)
         try:
-            for index, branch in list(running.items()):
+            for index, (branch, run) in list(running.items()):
                 try:
-                    ask = branch.send(None)
+                    ask = run(branch.send, None)
                     if not isinstance(ask, Ask):
                         self._asked.refuse(ASYNCIO_IN_A_FLOW)
                     steps += ask.steps
@@ -605,7 +646,8 @@ class Tx:
                 except Exception as error:  # noqa: BLE001 - raised below
                     # A bug in one branch must not hide behind an abort in another
                     if failure is None or (
-                        isinstance(failure, Abort) and not isinstance(error, Abort)
+                        isinstance(cause_of(failure), Abort)
+                        and not isinstance(cause_of(error), Abort)
                     ):
                         failure = error
         finally:
@@ -613,6 +655,13 @@ class Tx:
         if failure is not None:
             raise failure
         return steps
+
+
+def cause_of(error: BaseException) -> BaseException:
+    """Unwrap an exception group, as `except*` raises it: its bugs, or else its first `Abort`."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    return error.split(Abort)[1] or cause_of(error.exceptions[0])
 
 
 def check_item(item: object) -> str:

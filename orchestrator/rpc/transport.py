@@ -123,23 +123,24 @@ class RemoteLog:
             taken = replace(part, open=taken.open + part.open)
         return taken
 
-    async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
-        return await self._load_in_parts(keys, transactions, sleepers_by_id=False)
+    async def load(
+        self, keys: list[str], transactions: list[str], *, is_brief: bool = False
+    ) -> list[StoredTransaction]:
+        return await self._load_in_parts(LoadRequest(keys, transactions, is_brief=is_brief))
 
     async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
-        """Like `load`, but return only the id of an undecided sleeper."""
-        return await self._load_in_parts([], transactions, sleepers_by_id=True)
+        """Like `load`, but return only the id of a sleeper whose holds all stay."""
+        return await self._load_in_parts(LoadRequest([], transactions, sleepers_by_id=True))
 
-    async def _load_in_parts(
-        self, keys: list[str], ids: list[str], *, sleepers_by_id: bool
-    ) -> list[Any]:
+    async def _load_in_parts(self, request: LoadRequest) -> list[Any]:
         """Halve a request for as long as the log finds its answer too large."""
-        request = LoadRequest(keys, ids, sleepers_by_id)
         found: list[Any] | None = _LOADED.decode(await self._load.call(encode(request)))
-        if found is None:
-            found = await self._load_in_parts(keys[::2], ids[1::2], sleepers_by_id=sleepers_by_id)
-            found += await self._load_in_parts(keys[1::2], ids[::2], sleepers_by_id=sleepers_by_id)
-        return found
+        if found is not None:
+            return found
+        keys, ids, replace = request.keys, request.transactions, msgspec.structs.replace
+        first = await self._load_in_parts(replace(request, keys=keys[::2], transactions=ids[1::2]))
+        rest = await self._load_in_parts(replace(request, keys=keys[1::2], transactions=ids[::2]))
+        return first + rest
 
     async def due(self, request: DueRequest) -> list[DueSleeper]:
         return _DUE.decode(await self._due.call(encode(request)))

@@ -220,7 +220,7 @@ class Shard(Actor):
 
         `lock_waits` lists the steps that have waited longest for a lock, as `LockWaitReport`s.
         """
-        lock_waits = []
+        lock_waits, crowded = [], []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
@@ -228,7 +228,7 @@ class Shard(Actor):
             if (draining_ms := self._core.drain_until_ms - self._now_ms()) > 0:
                 detail["draining_ms"] = draining_ms
             breakers = {name: report._asdict() for name, report in self._core.breakers.items()}
-            overloaded = self._core.overloaded
+            overloaded, crowded = self._core.overloaded, self._core.crowded
             lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
         return self._status(
             "orchestrator",
@@ -237,6 +237,7 @@ class Shard(Actor):
             detail=detail,
             breakers=breakers,
             overloaded=overloaded,
+            crowded=crowded,
             refusals=self._meter.refusals,
             lock_waits=lock_waits,
         )
@@ -483,7 +484,10 @@ class Shard(Actor):
                 commands.append(command)
             elif stored is None:
                 self._report_unknown(inquiry)
-        return [*asleep, *(identity for identity, stored in by_id.items() if is_asleep(stored))]
+        # The service must go on asking about an abandoned step in case its rollback fails
+        releasing = {command.transaction for command in commands if not command.execution}
+        sleepers = (one for one, stored in by_id.items() if is_asleep(stored))
+        return [*asleep, *(one for one in sleepers if one not in releasing)]
 
     def _report_unknown(self, inquiry: Inquiry) -> None:
         if self._unknown.still_unknown(inquiry, self._now_ms()):

@@ -19,7 +19,9 @@ Found = tuple[Lookup, StoredTransaction | None]
 class LoadPort(Protocol):
     """The log, as far as a loader needs it."""
 
-    async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
+    async def load(
+        self, keys: list[str], transactions: list[str], *, is_brief: bool
+    ) -> list[StoredTransaction]:
         """Return the transactions with these keys or ids that the log has.
 
         Raises:
@@ -69,9 +71,16 @@ class Loader:
 
     async def _load(self) -> None:
         batch, self._waiting = self._waiting[:BATCH_MAX], self._waiting[BATCH_MAX:]
+        for is_brief in (False, True):
+            if lookups := [lookup for lookup in batch if lookup.is_brief is is_brief]:
+                await self._load_alike(lookups, is_brief=is_brief)
+
+    async def _load_alike(self, batch: list[Lookup], *, is_brief: bool) -> None:
         keys = list({lookup.key for lookup in batch if not lookup.transaction})
         transactions = list({lookup.transaction for lookup in batch if lookup.transaction})
-        found = await call_until_answered(lambda: self._port.load(keys, transactions))
+        found = await call_until_answered(
+            lambda: self._port.load(keys, transactions, is_brief=is_brief)
+        )
         by_id = {stored.begun.transaction: stored for stored in found}
         by_key = {stored.begun.key: stored for stored in found}
         self._deliver(

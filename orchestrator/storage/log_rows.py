@@ -9,7 +9,7 @@ The table `records` holds every fact of the log, and the other tables index it. 
 import hashlib
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -44,15 +44,18 @@ AFTER_HEX = "g"
 COMMITTED, ABORTED = "committed", "aborted"
 # The column `kind` of `flow_records`
 FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2}
+# A stage that abandons steps has a kind of its own
+ABANDONING = 3
+STAGE_KINDS = (FLOW_KINDS[Staged], ABANDONING)
 _KNOWN_MAX = 4_096
 _KEY_HASH = hashlib.blake2b(digest_size=16)
 _BEGUN_AND_DECIDED = """
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
 LEFT JOIN records d ON d.sequence = t.decided_sequence WHERE t.txn IN"""
 _STORED = f"SELECT b.data, t.ended_ms, t.state, t.recoveries, d.data {_BEGUN_AND_DECIDED}"
-_SIZES = (
-    f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AND_DECIDED}",
-    "SELECT f.txn, length(data) FROM flow_records f JOIN records USING (sequence) WHERE f.txn IN",
+_SIZES = f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AND_DECIDED}"
+_FLOW_SIZES = (
+    "SELECT f.txn, length(data) FROM flow_records f JOIN records USING (sequence) WHERE f.txn IN"
 )
 
 
@@ -105,10 +108,30 @@ def crc_of(sequence: int, data: bytes) -> int:
     return zlib.crc32(data, sequence & 0xFFFFFFFF)
 
 
-def load_stored(sql: Sql, transactions: Sequence[str]) -> list[StoredTransaction]:
+def flow_kind(record: Staged | Woken | Signalled) -> int:
+    is_abandoning = isinstance(record, Staged) and record.abandoned
+    return ABANDONING if is_abandoning else FLOW_KINDS[type(record)]
+
+
+def all_flow_records(sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
+    records = records_of(sql, "flow_records", flows)
+    return {txn: FlowRecords().extended(records.get(txn, ())) for txn in flows}
+
+
+def no_flow_records(_sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
+    return {txn: FlowRecords() for txn in flows}
+
+
+def load_stored(
+    sql: Sql,
+    transactions: Sequence[str],
+    flow_records: Callable[[Sql, Sequence[str]], dict[str, FlowRecords]] = all_flow_records,
+) -> list[StoredTransaction]:
     """The transactions with these ids that the log knows, in no particular order."""
     rows = [(_begun(begun), *rest) for begun, *rest in sql.rows_in(_STORED, transactions)]
-    flows = _load_flows(sql, [begun.transaction for begun, *_ in rows if begun.is_flow])
+    flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.is_flow])
+    for txn, wake_ms in sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", list(flows)):
+        flows[txn] = msgspec.structs.replace(flows[txn], wake_ms=wake_ms)
     unended = [begun.transaction for begun, ended_ms, *_ in rows if not ended_ms]
     parkings = records_of(sql, "parkings", unended)
     resolved = records_of(sql, "resolutions", transactions)
@@ -150,21 +173,15 @@ def records_of(sql: Sql, index: str, transactions: Sequence[str]) -> dict[str, l
     return found
 
 
-def stored_sizes(sql: Sql, transactions: Sequence[str]) -> Counter[str]:
-    sizes: Counter[str] = Counter()
-    for query in _SIZES:
-        for txn, size in sql.rows_in(query, transactions):
-            sizes[txn] += size
+def stored_sizes(
+    sql: Sql, transactions: Sequence[str], known: Mapping[str, int] | None = None
+) -> Counter[str]:
+    """About how many bytes each transaction has; `known` has those of some flows' records."""
+    sizes = Counter(known)
+    others = [txn for txn in transactions if txn not in sizes]
+    for txn, size in sql.rows_in(_SIZES, transactions) + sql.rows_in(_FLOW_SIZES, others):
+        sizes[txn] += size
     return sizes
-
-
-def _load_flows(sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
-    records = records_of(sql, "flow_records", flows)
-    query = "SELECT txn, wake_ms FROM sleepers WHERE txn IN"
-    wakes: dict[str, int] = dict(sql.rows_in(query, flows))
-    return {
-        txn: FlowRecords(wake_ms=wakes.get(txn)).extended(records.get(txn, ())) for txn in flows
-    }
 
 
 def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
@@ -178,8 +195,12 @@ def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
 
 
 def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
+    """The sleepers whose holds all stay: they are not cancelled, and have abandoned no step."""
     query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"
-    return [txn for (txn,) in sql.rows_in(query, transactions)]
+    found = [txn for (txn,) in sql.rows_in(query, transactions)]
+    query = f"SELECT txn FROM flow_records WHERE kind = {ABANDONING} AND txn IN"
+    abandoning = {txn for (txn,) in sql.rows_in(query, found)}
+    return [txn for txn in found if txn not in abandoning]
 
 
 def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:

@@ -9,9 +9,10 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.core.records import Act, Staged, StoredTransaction, Woken
+from raytx.orchestrator.core.records import WAKE_CANCELLED, Act, StoredTransaction, Woken
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
+    STAGE_KINDS,
     as_decided,
     bound_to,
     is_whole,
@@ -22,6 +23,7 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
     stored_sizes,
 )
+from raytx.orchestrator.storage.long_flows import LongFlows
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
     LEDGER_COLUMNS,
@@ -53,6 +55,13 @@ _HELD = (
     "(SELECT data FROM records d WHERE d.sequence = t.decided_sequence), "
     "t.parked, t.recoveries, t.taken_sequence FROM transactions t"
 )
+
+# Skips from saga to saga in the index
+_DUE_SAGAS = """WITH RECURSIVE sagas (name) AS (
+    SELECT min(saga) FROM sleepers
+    UNION ALL
+    SELECT (SELECT min(saga) FROM sleepers WHERE saga > name) FROM sagas WHERE name IS NOT NULL
+) SELECT name FROM sagas WHERE (SELECT min(wake_ms) FROM sleepers WHERE saga = name) <= ?"""
 
 
 def scan_state(sql: Sql, prefix: str, after: str | None, limit: int) -> list[Columns]:
@@ -118,9 +127,10 @@ class SqlLogTables(LogTables):
     sql: Sql
     # Makes the engine find the open transactions by their index
     _OPEN_HINT = ""
+    _long_flows: LongFlows
 
     def recover(self) -> LogMemory:
-        sql = self.sql
+        sql, self._long_flows = self.sql, LongFlows()
         try:
             # In two steps: as a join, PostgreSQL may read all transactions to find these few
             unsettled = sorted({txn for (txn,) in sql.rows(UNSETTLED)})
@@ -142,19 +152,27 @@ class SqlLogTables(LogTables):
         return bound_to(self.sql, keys)
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
-        return load_stored(self.sql, transactions)
+        return load_stored(self.sql, transactions, self._long_flows.load)
 
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
-        return stored_sizes(self.sql, transactions)
+        known = self._long_flows.sizes(self.sql, transactions)
+        return stored_sizes(self.sql, transactions, known)
 
-    def due(
-        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
-    ) -> list[Columns]:
-        numbers = ", ".join(f"{one:d}" for one in (-1, *partitions))
+    def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
         return self.sql.rows(
-            "SELECT txn, stage FROM sleepers WHERE wake_ms >= ? AND wake_ms <= ? "
-            f"AND partition IN ({numbers}) ORDER BY wake_ms, txn LIMIT ?",
-            (first_ms, last_ms, limit),
+            f"SELECT txn, stage FROM sleepers WHERE wake_ms = {WAKE_CANCELLED} "
+            f"AND {_in_partitions(partitions)} ORDER BY wake_ms, txn LIMIT ?",
+            (limit,),
+        )
+
+    def due_sagas(self, now_ms: int) -> list[str]:
+        return [saga for (saga,) in self.sql.rows(_DUE_SAGAS, (now_ms,))]
+
+    def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
+        return self.sql.rows(
+            "SELECT wake_ms, txn, stage FROM sleepers WHERE saga = ? AND wake_ms > ? "
+            f"AND wake_ms <= ? AND {_in_partitions(partitions)} ORDER BY wake_ms, txn LIMIT ?",
+            (saga, WAKE_CANCELLED, now_ms, limit),
         )
 
     def first_wake_ms(self) -> float:
@@ -200,6 +218,10 @@ class SqlLogTables(LogTables):
         for txn, sequence, kind in self.sql.rows_in(query, list(found)):
             flow = found[txn]
             flow.last_sequence = max(flow.last_sequence, sequence)
-            flow.stages += kind == FLOW_KINDS[Staged]
+            flow.stages += kind in STAGE_KINDS
             flow.has_slept |= kind == FLOW_KINDS[Woken]
         return found
+
+
+def _in_partitions(partitions: Collection[int]) -> str:
+    return f"partition IN ({', '.join(f'{one:d}' for one in (-1, *partitions))})"

@@ -429,10 +429,16 @@ class LogTables(Tables):
         """About how many bytes `stored` returns for each transaction, without reading them."""
 
     @abstractmethod
-    def due(
-        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
-    ) -> list[Columns]:
-        """(txn, stage) of the first sleepers with a `wake_ms` in this range, by that and by id."""
+    def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
+        """(txn, stage) of the first sleepers that were cancelled, by id."""
+
+    @abstractmethod
+    def due_sagas(self, now_ms: int) -> list[str]:
+        """The sagas that have a due sleeper, at a cost that does not grow with the sleepers."""
+
+    @abstractmethod
+    def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
+        """(wake_ms, txn, stage) of a saga's first undecided sleepers that are due, sorted."""
 
     @abstractmethod
     def first_wake_ms(self) -> float:

@@ -26,8 +26,10 @@ from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import (
+    all_flow_records,
     bound_to,
     load_stored,
+    no_flow_records,
     stored_sizes,
     undecided_sleepers,
 )
@@ -84,9 +86,11 @@ class LogProcess(Process):
         with closing(place_at(spec.data_dir).read_log()) as log:
             asleep = undecided_sleepers(log, request.transactions) if request.sleepers_by_id else []
             ids = list({*request.transactions, *bound_to(log, request.keys).values()} - {*asleep})
-            if len(ids) > 1 and stored_sizes(log, ids).total() > REPLY_BYTES_MAX:
+            left_out = dict.fromkeys(ids, 0) if request.is_brief else None
+            if len(ids) > 1 and stored_sizes(log, ids, left_out).total() > REPLY_BYTES_MAX:
                 return None
-            found, stamp = load_stored(log, ids), log.meta["last_record"]
+            found = load_stored(log, ids, no_flow_records if request.is_brief else all_flow_records)
+            stamp = log.meta["last_record"]
         return [*(msgspec.structs.replace(one, stamp=stamp) for one in found), *asleep]
 
 

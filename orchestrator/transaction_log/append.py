@@ -8,6 +8,7 @@ The rules do not access the store:
 - A flow's stages are stored once, in order, and before its decision.
 - Only a Woken record ends a wait, and the log chooses between event and timeout when it stores it.
 - The first event of a name and item wins.
+- An event that was sent after a wait's timeout never satisfies that wait.
 - Later records of a batch see the earlier ones.
 """
 
@@ -48,11 +49,11 @@ from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
     COMMITTED,
-    FLOW_KINDS,
     TimeIndex,
     code_term,
     digest_of_key,
     encode_record,
+    flow_kind,
     saga_term,
     service_term,
 )
@@ -71,10 +72,11 @@ FULL = AppendResult(AppendStatus.FULL)
 REFUSED = AppendResult(AppendStatus.REFUSED)
 CONFLICT = AppendResult(AppendStatus.CONFLICT)
 TOO_LARGE = AppendResult(AppendStatus.TOO_LARGE)
+BETWEEN_WAITS = AppendResult(AppendStatus.BETWEEN_WAITS)
 
 # How far a shard's clock may be behind the log's.
 LAG_MS_MAX = 60_000
-# Each new event of a flow reads the others, so their number is limited as well as their size
+# A wake may load all events of its flow, so their number is limited as well as their size
 EVENTS_MAX = 1_024
 # By decision, and by whether the transaction has ended.
 _STATES: Final = {
@@ -383,22 +385,28 @@ class Batch:
         if flow.wake_ms is None or flow.wait is None:
             # The reply to the first Woken may have been lost, and only a reply resumes the flow
             is_repeat = bool(flow.wakes) and flow.wakes[-1].stage == record.stage
-            return self._woken_result(txn, record.stage) if is_repeat else REFUSED
+            return self._woken_result(record) if is_repeat else REFUSED
         if record.stage != transaction.stages - 1 or record.at_ms < flow.wake_ms:
             return REFUSED
         by_event = flow.event(flow.wait.event, flow.wait.item) is not None
-        self._store_flow_record(transaction, replace(record, by_event=by_event))
+        self._store_flow_record(transaction, replace(record, by_event=by_event, known_events=None))
         self._remove_sleeper(txn, record.at_ms + WAKE_DEADLINE_MS)
         transaction.has_slept = True
         if transaction.recoveries:
             transaction.recoveries = 0
             self._changes.recovered.append((0, 0, txn))
-        return self._woken_result(txn, record.stage)
+        return self._woken_result(record)
 
-    def _woken_result(self, txn: str, stage: int) -> AppendResult:
-        may_be_lost = _earliest_wake_ms(self._flows[txn], stage) < self._loss_ms
+    def _woken_result(self, record: Woken) -> AppendResult:
+        txn = record.transaction
+        flow = self._flows[txn]
+        may_be_lost = _earliest_wake_ms(flow, record.stage) < self._loss_ms
         is_retried = txn in self._stored and self._stored[txn].predates_loss
-        stored = replace(self._load(txn), predates_loss=may_be_lost, retried_after_loss=is_retried)
+        if record.known_events is not None:
+            flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
+        stored = replace(
+            self._load(txn), predates_loss=may_be_lost, retried_after_loss=is_retried, flow=flow
+        )
         return AppendResult(AppendStatus.STORED, stored=stored)
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
@@ -416,8 +424,11 @@ class Batch:
             return STORED if first.body == record.body else CONFLICT
         if transaction is None:
             return self._not_open(txn)
-        if flow is None or transaction.decided is not None or _has_timed_out(flow, record):
+        if flow is None or transaction.decided is not None:
             return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
+        if _is_late(flow, record):
+            # Unless it sleeps in another wait, its next wait may be for this event again
+            return BETWEEN_WAITS if flow.wait is None or _awaits(flow.wait, record) else REFUSED
         if not self._admitting or not _has_room_for(flow, record):
             return TOO_LARGE if self._admitting else FULL
         self._store_flow_record(transaction, record)
@@ -439,7 +450,7 @@ class Batch:
     ) -> None:
         txn = record.transaction
         sequence = transaction.last_sequence = self._store(record)
-        self._changes.flow_records.append((txn, sequence, FLOW_KINDS[type(record)]))
+        self._changes.flow_records.append((txn, sequence, flow_kind(record)))
         if txn in self._flows:
             self._flows[txn] = self._flows[txn].extended([record])
 
@@ -565,10 +576,13 @@ def _awaits(wait: FlowWait | None, event: Signalled) -> bool:
     return wait is not None and (wait.event, wait.item) == (event.event, event.item)
 
 
-def _has_timed_out(flow: FlowRecords, event: Signalled) -> bool:
-    """Whether the latest wait for an event that has not arrived is over."""
-    waits = [stage.number for stage in flow.stages if _awaits(stage.wait, event)]
-    return any(wake.stage in waits[-1:] for wake in flow.wakes)
+def _is_late(flow: FlowRecords, event: Signalled) -> bool:
+    """Whether an event was sent after the timeout of the latest wait for it."""
+    if flow.wait is not None and _awaits(flow.wait, event):
+        return event.at_ms > flow.wait.until_ms
+    return any(
+        _awaits(flow.stages[wake.stage].wait, event) for wake in flow.wakes if not wake.by_event
+    )
 
 
 def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:

@@ -148,6 +148,7 @@ class Backlog(NamedTuple):
     - `overdue`: those undecided and not parked more than `OVERDUE_MS` after their deadline
     - `unfinished`: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting
     - `parked`: parked steps by (service, code); with `parked_more`, not all were counted
+    - `parked_messages`: the message of the newest transaction's step for each of those
     - `waiting`: the steps that wait on `NotYet`, longest first
     - `sleepers`: sleeping flows by (saga, version)
     """
@@ -160,6 +161,7 @@ class Backlog(NamedTuple):
     parked_more: bool = False
     waiting: Sequence[Waiting] = ()
     sleepers: Mapping[tuple[str, int], int] = {}
+    parked_messages: Mapping[tuple[str, str], str] = {}
 
 
 NO_BACKLOG = Backlog()
@@ -232,18 +234,17 @@ def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
         elif not is_parked and decided_ms < now_ms - UNFINISHED_MS and not waits.get(txn):
             unfinished_ms.append(now_ms - decided_ms)
     parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
-    by_cause = Counter(
-        (step.service, step.code) for one in parked[:PARKED_MAX] for step in one.parked_steps
-    )
+    steps = [step for one in parked[:PARKED_MAX] for step in one.parked_steps]
     return Backlog(
         len(rows),
         overdue,
         len(unfinished_ms),
         max(unfinished_ms, default=0),
-        by_cause,
+        Counter((step.service, step.code) for step in steps),
         len(parked) > PARKED_MAX,
         _by_step([record for records in waits.values() for record in records]),
         count_sleepers(sql),
+        {(step.service, step.code): redact(step.message) for step in reversed(steps)},
     )
 
 

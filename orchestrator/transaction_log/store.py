@@ -16,8 +16,6 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.ids import epoch_of
 from raytx.orchestrator.core.messages import SCHEMA_VERSION, ActKind, Committing, Position
 from raytx.orchestrator.core.records import (
-    WAKE_CANCELLED,
-    WAKE_SIGNALLED,
     Act,
     AppendReply,
     AppendRequest,
@@ -151,16 +149,21 @@ class LogStore:
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
         """The sleepers to wake: the cancelled ones, then those with an event, then by timeout."""
-        tables, partitions = self.tables, request.partitions
+        tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
         self._first_wake_ms = tables.first_wake_ms()
-        rows = tables.due(partitions, WAKE_CANCELLED, WAKE_CANCELLED, CANCELLED_DUE_MAX)
+        due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
         # On a full disk only cancelled sleepers wake, which releases their holds
-        if request.limit > 0 and tables.has_room(request.now_ms):
-            rows += tables.due(partitions, WAKE_SIGNALLED, request.now_ms, request.limit)
+        if tables.has_room(now_ms):
+            rows = [
+                (*row, saga)
+                for saga in tables.due_sagas(now_ms)
+                if (limit := request.limits.get(saga, request.limit)) > 0
+                for row in tables.due(partitions, saga, now_ms, limit)
+            ]
+            due += [DueSleeper(*row[1:]) for row in sorted(rows)]
         # Their wakes then take one append, and delay no other records for long
-        sizes = tables.sizes([txn for txn, _ in rows])
-        count = count_that_fits(rows, lambda row: sizes[row[0]], REPLY_BYTES_MAX)
-        return [DueSleeper(*row) for row in rows[:count]]
+        sizes = tables.sizes([one.transaction for one in due])
+        return due[: count_that_fits(due, lambda one: sizes[one.transaction], REPLY_BYTES_MAX)]
 
     def position(self) -> Position:
         """The newest position, with the commits that some ledger may not have applied yet."""

@@ -33,8 +33,10 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
+    STAGE_KINDS,
     decode_record,
     digest_of_key,
+    flow_kind,
     is_whole,
     stored_act,
 )
@@ -165,13 +167,13 @@ class _Verification:
         self, sequence: int, record: Staged | Woken | Signalled, row: _Row
     ) -> str:
         kinds = self._kinds[row.txn]
-        if kinds.get(sequence) != FLOW_KINDS[type(record)]:
+        if kinds.get(sequence) != flow_kind(record):
             return "the index of flow records does not have it"
         if not isinstance(record, Woken) and 0 < row.decided_sequence < sequence:
             return "it comes after the decision"
         if not isinstance(record, Staged):
             return ""
-        before = sum(at < sequence and kind == kinds[sequence] for at, kind in kinds.items())
+        before = sum(at < sequence and kind in STAGE_KINDS for at, kind in kinds.items())
         if record.number != before:
             return f"it has number {record.number}, but follows {before} stages"
         is_woken = any(at > sequence and kind == FLOW_KINDS[Woken] for at, kind in kinds.items())

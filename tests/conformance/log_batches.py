@@ -200,7 +200,11 @@ class LogBatches:
 
     def _check_due(self) -> None:
         now_ms = self.model.now_ms
-        for request in (DueRequest([*PARTITIONS], now_ms, 99), DueRequest([3], now_ms + DAY_MS, 1)):
+        for request in (
+            DueRequest([*PARTITIONS], now_ms, 99),
+            DueRequest([3], now_ms + DAY_MS, 1),
+            DueRequest([*PARTITIONS], now_ms + DAY_MS, 2, {SAGAS[0]: 0}),
+        ):
             found = self.store.due(request) if self.store.may_be_due(request.now_ms) else []
             same("due", found, self.model.due(request))
 
@@ -355,8 +359,17 @@ class FlowTraffic:
             number = max(stages + rng.choice([0, 0, 0, -1, 1]), 0)
             decision = rng.choice(list(Decision))
             choices = {
-                8: Staged(txn, number, now_ms, [], [], rng.choice([wait, wait, None])),
-                7: Woken(txn, number - 1, now_ms, rng.random() < 0.5),
+                8: Staged(
+                    txn,
+                    number,
+                    now_ms,
+                    [],
+                    [],
+                    rng.choice([wait, wait, None]),
+                    False,
+                    rng.choice([[], [], ["pay"]]),
+                ),
+                7: Woken(txn, number - 1, now_ms, rng.random() < 0.5, rng.choice([None, 0, 1])),
                 4: Signalled(txn, event, item, rng.choice([b"a", b"b"]), "who", now_ms),
                 0.7: Decided(txn, decision, now_ms, "E_X" * decision, execution=5, commits=["pay"]),
                 1.5: Ended(txn, now_ms),

@@ -159,12 +159,16 @@ class LogModel:
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
         found = sorted(
-            (e.wake_ms, t, len(e.stages) - 1)
+            (e.wake_ms, t, len(e.stages) - 1, e.begun.saga if e.wake_ms else "")
             for t, e in self.transactions.items()
             if e.asleep and e.wake_ms <= request.now_ms and partition_of(t) in request.partitions
         )
-        cancelled = sum(not wake_ms for wake_ms, _, _ in found)
-        return [DueSleeper(*one[1:]) for one in found[: cancelled + request.limit]]
+        return [
+            DueSleeper(txn, stage, saga)
+            for at, (_, txn, stage, saga) in enumerate(found)
+            if not saga
+            or sum(one[3] == saga for one in found[:at]) < request.limits.get(saga, request.limit)
+        ]
 
     def committing(self) -> list[Committing]:
         return [
@@ -307,18 +311,28 @@ class LogModel:
         if entry.ended:
             return AppendResult(AppendStatus.REFUSED, entry.decided)
         if entry.asleep and record.stage == len(entry.stages) - 1 and entry.wake_ms <= record.at_ms:
-            entry.wakes.append(replace(record, by_event=entry.asleep in entry.events))
+            entry.wakes.append(
+                replace(record, by_event=entry.asleep in entry.events, known_events=None)
+            )
             entry.closed.add(entry.asleep)
             entry.asleep, entry.recoveries, entry.progress = None, 0, True
         if entry.asleep or record.stage not in [one.stage for one in entry.wakes[-1:]]:
             return AppendResult(AppendStatus.REFUSED)
-        return AppendResult(AppendStatus.STORED, stored=self._bound(record.transaction))
+        stored = self._bound(record.transaction)
+        if record.known_events is not None:
+            later = stored.flow.events[record.known_events :]
+            stored = replace(stored, flow=FlowRecords([], entry.wakes[-1:], later))
+        return AppendResult(AppendStatus.STORED, stored=stored)
 
     def _signalled(self, entry: Entry, record: Signalled) -> AppendResult:
         name = record.event, record.item
         if name not in entry.events:
-            if entry.decided or name in entry.closed or not entry.begun.is_flow:
+            is_over = name in entry.closed and entry.asleep
+            if entry.decided or is_over or not entry.begun.is_flow:
                 return AppendResult(AppendStatus.REFUSED, entry.decided)
+            is_late = entry.asleep == name and record.at_ms > entry.stages[-1].wait.until_ms
+            if is_late or name in entry.closed:
+                return AppendResult(AppendStatus.BETWEEN_WAITS)
             entry.events[name], entry.progress = record, True
         is_same = entry.events[name].body == record.body
         return AppendResult(AppendStatus.STORED if is_same else AppendStatus.CONFLICT)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
+from msgspec.structs import replace
 
-from conformance.flow_log import WEEKS_MS, FlowLog, event, step, wait
-from raytx.orchestrator.core.records import Ended, Parked, Woken
+from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, step, wait
+from raytx.orchestrator.core.messages import FlowWait
+from raytx.orchestrator.core.records import DueRequest, Ended, Parked, Woken
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
+from raytx.orchestrator.storage import long_flows
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.transaction_log.append import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
@@ -69,13 +72,39 @@ def test_the_first_event_wins_even_after_the_end(log) -> None:
     assert log.says(event(log.begin("a saga"))) == ["REFUSED"]
 
 
-def test_a_timeout_refuses_the_event_until_the_next_wait_for_it(log) -> None:
+def test_an_event_after_the_timeout_is_stored_only_by_the_next_wait_for_it(log) -> None:
     txn = log.flow()
+    late = replace(event(txn), at_ms=NOW + 6)
     log.append(wait(txn, 0, NOW + 5))
-    assert (log.due(NOW + 4), log.due(NOW + 5)) == ([], [txn])
+    assert (log.says(late), log.due(NOW + 4), log.due(NOW + 5)) == (["BETWEEN_WAITS"], [], [txn])
     woken = only(log.append(Woken(txn, 0, NOW + 5, by_event=True)))
     assert not woken.stored.flow.wakes[0].by_event
-    assert log.says(event(txn), wait(txn, 1), event(txn)) == ["REFUSED", "STORED", "STORED"]
+    timer = replace(wait(txn, 1), wait=FlowWait("", "", NOW, NOW))
+    assert log.says(late, timer, late) == ["BETWEEN_WAITS", "STORED", "REFUSED"]
+    assert log.says(Woken(txn, 1, NOW), wait(txn, 2), late) == ["STORED"] * 3
+
+
+def test_each_saga_has_its_own_limit_of_wakes(log) -> None:
+    crowd, other = log.sleepers(3), log.id()
+    log.append(replace(flow_begun(other), saga="other"), wait(other, 0, NOW + WEEKS_MS + 1))
+    saga, now_ms = flow_begun(other).saga, NOW + WEEKS_MS + 1
+    for limits, expected in ({}, [*crowd[:2], other]), ({saga: 0}, [other]):
+        due = log.store.due(DueRequest([7], now_ms, 2, limits))
+        assert [one.transaction for one in due] == expected
+
+
+def test_an_event_does_not_read_the_earlier_records_of_a_long_flow(log, monkeypatch) -> None:
+    (txn,) = log.sleepers(1)
+    log.append(*(event(txn, item=str(number)) for number in range(200)))
+    log.append(event(txn, item="warms the cache"))
+    decoded = Mock(wraps=long_flows.decode_record)
+    monkeypatch.setattr(long_flows, "decode_record", decoded)
+    sent = event(txn, b"no", item="7"), event(txn, b"no", item="warms the cache"), event(txn)
+    assert [log.says(one) for one in sent] == [["CONFLICT"], ["CONFLICT"], ["STORED"]]
+    assert log.due() == [txn]
+    flow = only(log.append(Woken(txn, 1, NOW, known_events=201))).stored.flow
+    assert (flow.stages, flow.events) == ([], [event(txn)])
+    assert decoded.call_count <= 3
 
 
 def test_cancelled_sleepers_are_due_beyond_the_limit_and_events_precede_timeouts(log) -> None:

@@ -184,8 +184,17 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
         with suppress(StepFailed):
             await tx.gather(hold("beside"), second_thoughts())
             used += ["beside", "first", "second"]
+        if data.number % 3 == 0:
+            # Only the refusal ends this one
+            with suppress(StepFailed):
+                await tx.gather(hold("polls", "never"), hold("refused", "no"))
+    approved = set()
     for number, wait in enumerate(data.waits):
-        await use(f"{await _wait(tx, wait)} {number}")
+        # An event satisfies only one wait
+        if wait.item not in approved:
+            ending = await _wait(tx, wait)
+            approved |= {wait.item} if ending == "approved" else set()
+            await use(f"{ending} {number}")
     await _mark(tx, data)
     await _lists_flow.run(tx, data)
     if "seat" in data.parts:

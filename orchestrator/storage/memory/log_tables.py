@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.records import (
+    WAKE_CANCELLED,
     Act,
     FlowRecords,
     Parked,
@@ -193,15 +194,24 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         found = self.stored(transactions)
         return Counter({one.begun.transaction: len(msgspec.msgpack.encode(one)) for one in found})
 
-    def due(
-        self, partitions: Collection[int], first_ms: int, last_ms: int, limit: int
-    ) -> list[Columns]:
+    def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
+        found = sorted(
+            (txn, stage)
+            for txn, partition, _, _, stage, _, wake_ms in self.contents.sleepers.values()
+            if partition in partitions and wake_ms == WAKE_CANCELLED
+        )
+        return list(found[:limit])
+
+    def due_sagas(self, now_ms: int) -> list[str]:
+        return sorted({row[2] for row in self.contents.sleepers.values() if row[-1] <= now_ms})
+
+    def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
         found = sorted(
             (wake_ms, txn, stage)
-            for txn, partition, _, _, stage, _, wake_ms in self.contents.sleepers.values()
-            if partition in partitions and first_ms <= wake_ms <= last_ms
+            for txn, partition, name, _, stage, _, wake_ms in self.contents.sleepers.values()
+            if partition in partitions and name == saga and WAKE_CANCELLED < wake_ms <= now_ms
         )
-        return [row[1:] for row in found[:limit]]
+        return list(found[:limit])
 
     def first_wake_ms(self) -> float:
         return min((row[-1] for row in self.contents.sleepers.values()), default=inf)

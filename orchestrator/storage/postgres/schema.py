@@ -170,8 +170,8 @@ CREATE TABLE {{p}}epochs (partition bigint PRIMARY KEY, epoch {_NUMBER});
 class Migration(NamedTuple):
     """The SQL that brings the log, and each service, to the next version.
 
-    `{p}` stands for a store's prefix. A migration only adds tables, so that readers can read an
-    older version by treating those tables as empty.
+    `{p}` stands for a store's prefix. A migration only adds tables and indexes, so that readers can
+    read an older version by treating those tables as empty.
     """
 
     log: str
@@ -196,6 +196,9 @@ CREATE TABLE {{p}}locks (
     crc {_NUMBER}, PRIMARY KEY (txn, step)
 );
 """,
+    ),
+    Migration(
+        log="CREATE INDEX sleepers_due_by_saga ON sleepers (saga, wake_ms, txn);", service=""
     ),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)

@@ -135,8 +135,14 @@ _FLOW_TABLES = statements(
     "CREATE INDEX sleepers_due ON sleepers (wake_ms)",
     "CREATE INDEX sleepers_version ON sleepers (saga, version)",
 )
-LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (_OPERATOR_TABLES, TIME_INDEX, _FLOW_TABLES)
-# The oldest schema that readers accept: later migrations only added tables
+_WAKES_BY_SAGA = statements("CREATE INDEX sleepers_due_by_saga ON sleepers (saga, wake_ms)")
+LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
+    _OPERATOR_TABLES,
+    TIME_INDEX,
+    _FLOW_TABLES,
+    _WAKES_BY_SAGA,
+)
+# The oldest schema that readers accept: later migrations only added tables and indexes
 READABLE_LOG_SCHEMA: Final = 3
 
 # The tables of the first release. Never edit this: append changes to STORE_MIGRATIONS

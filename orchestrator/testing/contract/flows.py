@@ -189,7 +189,7 @@ class FlowCheck:
         """Add the records that end a wait, and return the time of the wake."""
         wait, transaction = stage.wait, stage.transaction
         assert wait is not None
-        body = self._body(wait, path, choices) if wait.event else None
+        body = self._body(wait, choices) if wait.event else None
         if body is not None:
             path.records.append(Signalled(transaction, wait.event, wait.item, body, "", BEGAN_MS))
         at_ms = max(wait.since_ms + 1, wait.until_ms if body is None else 0)
@@ -198,9 +198,7 @@ class FlowCheck:
         path.story.append(f"event {wait.event}: {ended}" if wait.event else f"timer: {ended}")
         return at_ms
 
-    def _body(self, wait: FlowWait, path: Path, choices: _Choices) -> bytes | None:
-        if known := FlowRecords().extended(path.records).event(wait.event, wait.item):
-            return known.body
+    def _body(self, wait: FlowWait, choices: _Choices) -> bytes | None:
         options = [*bodies_of(self._flow.by_event[wait.event]), None]
         body: bytes | None = choices.choose(wait.event, options)
         return body
@@ -335,7 +333,7 @@ def _ending(move: Next) -> str:
         return f"aborted with {move.code}"
     if isinstance(move, Commit):
         return "returned"
-    return "waited" if isinstance(move, Sleep) else f"asked for {move.steps[0].name}"
+    return f"asked for {move.steps[0].name}" if isinstance(move, Send) and move.steps else "waited"
 
 
 def _used(call: str) -> str:

@@ -109,7 +109,7 @@ class CalmPhase:
             self._queued_ms[command.transaction, command.step] = self._now_ms()
 
     def unanswered(self, records: Iterable[Record]) -> None:
-        """The log's reply had no room for these records, so the shard has to send them again."""
+        """The log could not answer these records yet, so the shard has to send them again."""
         self._sent.subtract(map(repr, records))
 
     def sent(self, method: str, body: Any) -> None:

@@ -67,7 +67,12 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         stored = [msgspec.structs.replace(one, stamp=stamp) for one in found if one is not None]
         self._note_decisions(stored)
         by_id = request.sleepers_by_id
-        return [one.begun.transaction if by_id and is_asleep(one) else one for one in stored]
+        return [
+            one.begun.transaction
+            if by_id and is_asleep(one) and one.flow and not one.flow.abandoned()
+            else one
+            for one in stored
+        ]
 
     def owner(self, partition: int) -> Owner:
         """Return the owner of a partition; shard -1 where it has none."""
@@ -114,10 +119,14 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                 self._check_fence(request.call, reply)
                 # A reply that would be too large answers only the first records
                 records = [item.record for item in append.records]
+                answered = list(zip(records, reply.results, strict=False))
                 for observe in self.cluster.on_stored:
-                    observe(list(zip(records, reply.results, strict=False)))
+                    observe(answered)
                 if self.cluster.calm is not None:
-                    self.cluster.calm.unanswered(records[len(reply.results) :])
+                    held = [
+                        one for one, got in answered if got.status is AppendStatus.BETWEEN_WAITS
+                    ]
+                    self.cluster.calm.unanswered([*held, *records[len(answered) :]])
         return "answer"
 
     def _check_fence(self, call: Call, reply: AppendReply) -> None:

@@ -13,7 +13,7 @@ from math import inf
 from types import ModuleType
 
 from raytx.actors.runtime import actor, locks, query_server, store, views
-from raytx.orchestrator.core import recovery, sleepers
+from raytx.orchestrator.core import recovery, resident_flows, wake_quota
 from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.core.records import (
     AppendResult,
@@ -68,7 +68,9 @@ _SMALL_LIMITS = (
     (log_append, "BATCH_MAX", 2),
     (log_load, "BATCH_MAX", 1),
     (recovery, "BATCH_MAX", 1),
-    (sleepers, "BATCH_MAX", 1),
+    (wake_quota, "BATCH_MAX", 1),
+    (resident_flows, "STAGES_MIN", 0),
+    (resident_flows, "FLOWS_MAX", 2),
     (log_store, "REPLY_BYTES_MAX", 1),
     (log_actor, "REPLY_BYTES_MAX", 1),
     (watermark, "ENDED_EXEMPT_MAX", 0),

@@ -200,7 +200,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             # A restart needs no decision, but must spare the execution that commits
             return decided is None or not commits or not 0 < decided.execution <= command.execution
         if decided is None:
-            return False
+            return command.kind is Kind.ROLLBACK and self._is_abandoned(command)
         if command.kind is Kind.PERFORM:
             return commits or (self.role, command.step) in _after_abort(self.cluster.app)
         if self.cluster.app.by_service[self.role].is_serializable:
@@ -210,6 +210,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         else:
             is_due = commits and (decided.commits is None or command.step in decided.commits)
         return is_due is (command.kind is Kind.COMMIT)
+
+    def _is_abandoned(self, command: Command) -> bool:
+        """Return whether a durable stage has abandoned the step of an undecided flow."""
+        stored = self.cluster.stores.read_log().transactions.get(command.transaction)
+        return bool(stored and stored.flow and command.step in stored.flow.abandoned())
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
         """Check that the service has not ignored a command, or held a step without asking."""

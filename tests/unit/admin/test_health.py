@@ -163,6 +163,22 @@ def test_without_problems_there_is_no_advice() -> None:
             'a step pay has waited 12.00 s for key "ann" at wallet, held by b',
             "raytx show b",
         ),
+        (
+            {"actors": [actor("shard-0", crowded=["renew"])]},
+            "warn",
+            "flows of renew",
+            "--saga renew",
+        ),
+        (
+            {
+                "backlog": Backlog(
+                    parked={("pay", "E_X"): 2}, parked_messages={("pay", "E_X"): "KeyError"}
+                )
+            },
+            "warn",
+            "2 parked at pay: E_X (KeyError)",
+            "raytx list --parked",
+        ),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
         (
             {"unreadable": "no server"},

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx import Event, Flow, Refused, SerializableService, Service, State
@@ -27,6 +28,7 @@ from raytx.orchestrator.core.messages import (
 from raytx.orchestrator.core.records import (
     AppendRequest,
     EpochRecord,
+    FlowRecords,
     Record,
     StoredTransaction,
     TakeRequest,
@@ -53,17 +55,25 @@ class Stock(Service):
     def perform_mail(self, state: State, request: Number) -> Number: ...
 
 
+class Post(Stock):
+    name = "post"
+
+
 class Wallet(SerializableService):
     name = "wallet"
 
     def transact_add(self, state: State, request: Number) -> Number | Refused: ...
 
 
-stock, wallet, approval = Stock(), Wallet(), Event("approval", Number)
+stock, post, wallet, approval = Stock(), Post(), Wallet(), Event("approval", Number)
 
 
 def take(tx: Any, n: int = 1, **options: Any) -> Any:
     return tx.step(stock.prepare_take, Number(n=n), **options)
+
+
+def ship(tx: Any, n: int = 1, **options: Any) -> Any:
+    return tx.step(post.prepare_take, Number(n=n), **({"name": "ship"} | options))
 
 
 def add(tx: Any, n: int = 1, **options: Any) -> Any:
@@ -71,7 +81,12 @@ def add(tx: Any, n: int = 1, **options: Any) -> Any:
 
 
 def flow_of(function: Callable[..., Any], **changes: Any) -> Flow:
-    parts = {"name": "order", "input": Number, "services": [stock, wallet], "events": [approval]}
+    parts = {
+        "name": "order",
+        "input": Number,
+        "services": [stock, post, wallet],
+        "events": [approval],
+    }
     return Flow(run=function, **(parts | changes))
 
 
@@ -82,6 +97,7 @@ class FlowBench:
 
     Attributes:
         silent: steps whose commands get no reply.
+        failing: steps whose handlers raise.
         is_log_stopped: records queue up until it is false again.
         sent: every command so far.
         records: every record that the log was asked to store.
@@ -93,6 +109,8 @@ class FlowBench:
         self.now_ms, self.options = 1_700_000_000_000, {"open_max": 40} | options
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 7 * DAY_MS)
         self.silent: set[str] = set()
+        self.failing: set[str] = set()
+        self.other_flows: list[Flow] = []
         self.is_log_stopped = False
         self.sent: list[Command] = []
         self.records: list[Record] = []
@@ -106,7 +124,7 @@ class FlowBench:
         """Crash the shard, and start its successor, perhaps with another definition."""
         if flow is not None:
             self.flow = flow if isinstance(flow, Flow) else flow_of(flow)
-        sagas = {(self.flow.name, self.flow.version): self.flow}
+        sagas = {(one.name, one.version): one for one in (self.flow, *self.other_flows)}
         self.core = Coordinator(sagas, serializable={"wallet"}, **self.options)
         self._incarnation += 1
         self._queue: list[Record] = []
@@ -116,9 +134,9 @@ class FlowBench:
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self.run(self.core.take_partitions(epochs, taken.open, self.now_ms))
 
-    def submit(self, key: str = "k", n: int = 1) -> int:
+    def submit(self, key: str = "k", n: int = 1, saga: str = "order") -> int:
         caller = self._caller()
-        request = SubmitRequest(caller.number, key, "order", encode_plain({"n": n}), 0)
+        request = SubmitRequest(caller.number, key, saga, encode_plain({"n": n}), 0)
         if self.spans is not None:
             (request,) = self.spans.rooted([request])
         self.run(self.core.submit([(caller, request)], self.now_ms))
@@ -202,18 +220,25 @@ class FlowBench:
             self._queue += effects.records
             commands = [one for queue in effects.commands.values() for one in queue]
             self.sent += commands
-            if replies := [_serve(one) for one in commands if one.step not in self.silent]:
+            if replies := [self._serve(one) for one in commands if one.step not in self.silent]:
                 if self.spans is not None:
                     self.spans.received(replies)
                 waiting.append(core.receive(replies, now_ms))
             for lookup in effects.lookups:
                 contents = self.log.tables.contents
                 stored = contents.transactions.get(lookup.transaction) or self.stored(lookup.key)
+                if lookup.is_brief and stored and stored.flow:
+                    stored = replace(stored, flow=FlowRecords(wake_ms=stored.flow.wake_ms))
                 waiting.append(core.loaded(lookup, stored, now_ms))
             if effects.due is not None:
                 waiting.append(core.wake(self.log.due(effects.due), now_ms))
             if self._queue and not self.is_log_stopped and not waiting:
                 waiting.append(self._append())
+
+    def _serve(self, command: Command) -> Reply:
+        if command.step in self.failing:
+            return _reply(command, Status.ERROR, code="E_SERVICE_ERROR", message="KeyError: 'oops'")
+        return _serve(command)
 
     def _append(self) -> Effects:
         records, self._queue = self._queue, []

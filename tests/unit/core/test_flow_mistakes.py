@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import re
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -136,3 +137,46 @@ def test_a_step_cannot_take_the_name_of_a_step_after_the_abort() -> None:
     bench.submit()
     assert bench.steps(PERFORM) == ["sorry"]
     assert (bench.said(1), "name=" in bench.answers[1].message) == (FAILED, True)
+
+
+async def spins(tx, _) -> None:
+    await take(tx)
+    while True:
+        pass
+
+
+async def spins_in_a_branch(tx, order) -> None:
+    with suppress(BaseException):
+        await tx.gather(spins(tx, order))
+    await take(tx)
+
+
+async def catches_its_closing(tx, _) -> None:
+    await take(tx)
+    while True:
+        with suppress(BaseException):
+            await tx.wait(approval)
+
+
+async def catches_its_mistake(tx, _) -> None:
+    await take(tx)
+    while True:
+        with suppress(BaseException):
+            await take(tx, timeout=5)
+
+
+@pytest.mark.parametrize(
+    ("function", "says"),
+    [
+        (spins, "was interrupted"),
+        (spins_in_a_branch, "was interrupted"),
+        (catches_its_closing, "bare `except:`"),
+        (catches_its_mistake, "timeout must be a timedelta"),
+    ],
+)
+def test_a_flow_that_never_yields_is_interrupted_and_fails_alone(function, says: str) -> None:
+    bench = FlowBench(function)
+    outcome = bench.answers[bench.submit()]
+    assert (outcome.code, bench.steps(ROLLBACK)) == ("E_FLOW_FAILED", ["take"])
+    assert says in outcome.message
+    assert re.search(r"\.py, line \d+", outcome.message)

@@ -278,7 +278,8 @@ def test_a_flow_cannot_go_on_without_one_of_its_locking_steps(added, taken):
     following = answer(run, run.start(NOW_MS), added)
     fail = answer(run, following, taken) if taken else following
 
-    assert (fail.code, fail.is_fault) == ("POOR", False)
+    assert (fail.code, fail.is_fault) == (("E_FLOW_FAILED", True) if taken else ("POOR", False))
+    assert not taken or "catch StepFailed inside the branch" in fail.message
 
 
 async def uses_gather(tx, _):
@@ -354,7 +355,7 @@ def calling(call):
         (waits_with_locks, "wait first"),
         (locks_twice, "must be consecutive"),
         (hides_its_mistake, "tx.after_commit"),
-        (loops, "at most 256 stages"),
+        (loops, "at most 1024 steps"),
         (fans_out, "at most 1024 steps"),
         (returns_another_type, "return annotation"),
         (is_cancelled, "CancelledError"),

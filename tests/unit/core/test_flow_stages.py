@@ -11,7 +11,7 @@ from raytx import Abort, RetryPolicy, RollbackOrder, Step, StepFailed
 from raytx.orchestrator.core.messages import ActKind, Inquiry, Kind, LockWait, Status
 from raytx.orchestrator.core.records import Pause, Pauses, State
 from raytx.orchestrator.core.saga import decode_plain, encode_plain
-from unit.core.flow_bench import FlowBench, Number, add, flow_of, stock, take
+from unit.core.flow_bench import FlowBench, Number, add, flow_of, ship, stock, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
 SORRY = Step(
@@ -28,7 +28,7 @@ async def with_fallback(tx, order) -> Number:
     try:
         label = await take(tx, order.n, name="fast", timeout=timedelta(seconds=5))
     except StepFailed:
-        label = await take(tx, 9, name="slow")
+        label = await ship(tx, 9, name="slow")
     tx.after_commit(stock.perform_mail, label)
     return label
 

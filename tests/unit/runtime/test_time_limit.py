@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from raytx.orchestrator.time_limit import CHECKS, TimeLimit, TookTooLongError
+from raytx.orchestrator.time_limit import CHECKS, TimeLimit
 
 
 @pytest.fixture
@@ -108,9 +108,8 @@ def gives_up() -> int:
 @pytest.mark.parametrize("work", [catches_everything, catches_everything_twice, gives_up])
 def test_catching_the_interruption_does_not_help(limit: TimeLimit, work) -> None:
     tracer = sys.gettrace()
-    with pytest.raises(TookTooLongError):
-        limit.call(work)
-    assert sys.gettrace() is tracer
+    assert limit.run(work) is None
+    assert (sys.gettrace(), sys.exception()) == (tracer, None)
 
 
 def test_a_call_that_a_debugger_has_stopped_is_not_interrupted() -> None:

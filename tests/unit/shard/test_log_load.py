@@ -34,7 +34,9 @@ class Log:
         self.gate = asyncio.Event()
         self.gate.set()
 
-    async def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
+    async def load(
+        self, keys: list[str], transactions: list[str], *, is_brief: bool
+    ) -> list[StoredTransaction]:
         self.calls.append((keys, transactions))
         await self.gate.wait()
         if self.fail:

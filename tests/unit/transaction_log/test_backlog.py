@@ -66,9 +66,14 @@ def backlog_at(path: Path) -> Callable[[int], Backlog]:
 def test_late_transactions_are_counted(tmp_path: Path) -> None:
     backlog = backlog_at(tmp_path / "log.sqlite")
     parked = {("mail", "E_SERVICE_ERROR"): 1, ("printer", "JAMMED"): 1}
-    assert backlog(NOW + 1_000) == Backlog(4, 0, 0, 0, parked)
-    assert backlog(DEADLINE_MS + OVERDUE_MS) == Backlog(4, 0, 0, 0, parked)
-    assert backlog(DEADLINE_MS + OVERDUE_MS + 1) == Backlog(4, 1, 0, 0, parked)
+    messages = dict.fromkeys(parked, "no")
+    assert backlog(NOW + 1_000) == Backlog(4, 0, 0, 0, parked, parked_messages=messages)
+    assert backlog(DEADLINE_MS + OVERDUE_MS) == Backlog(
+        4, 0, 0, 0, parked, parked_messages=messages
+    )
+    assert backlog(DEADLINE_MS + OVERDUE_MS + 1) == Backlog(
+        4, 1, 0, 0, parked, parked_messages=messages
+    )
     one = backlog(NOW + 100 + UNFINISHED_MS + 1)
     # The parked one is counted as parked only.
     assert (one.unfinished, one.oldest_unfinished_ms) == (1, UNFINISHED_MS + 1)

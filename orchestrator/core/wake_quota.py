@@ -1,0 +1,48 @@
+"""How many sleepers of each saga may wake, so that no saga keeps the others asleep.
+
+Undecided flows that have woken share half of a shard's slots. A saga may use as many of those as it
+leaves free: alone, that is a quarter of the shard's slots, and every further saga finds room too.
+As at admission, a parked or polling flow takes an eighth of a slot.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raytx.orchestrator.core.recovery import BATCH_MAX
+from raytx.orchestrator.core.transaction import PARKED_PER_SLOT, OpenTransactions
+
+
+class WakeQuota:
+    """Counts the flows that have woken; `measure` must precede `room`."""
+
+    def __init__(self, open_transactions: OpenTransactions, open_max: int) -> None:
+        self._open, self._shared = open_transactions, max(2, open_max // 2) * PARKED_PER_SLOT
+        self._woken: set[str] = set()
+        # In eighths of a slot, by saga
+        self._used: Counter[str] = Counter()
+
+    def add(self, transaction: str) -> None:
+        self._woken.add(transaction)
+
+    def measure(self) -> dict[str, int]:
+        """Count again, and return the room of each saga that has woken flows."""
+        by_id, is_idle = self._open.by_id, self._open.is_idle
+        self._woken = {one for one in self._woken if one in by_id and by_id[one].decided is None}
+        self._used.clear()
+        for one in self._woken:
+            self._used[by_id[one].begun.saga] += 1 if is_idle(one) else PARKED_PER_SLOT
+        return {saga: self.room(saga) for saga in sorted(self._used)}
+
+    def room(self, saga: str = "") -> int:
+        """How many more flows of a saga may wake now; by default, of one that has none awake."""
+        used = self._used[saga]
+        free = (self._shared - self._used.total() - used) // (2 * PARKED_PER_SLOT)
+        return max(min(BATCH_MAX, free), 0 if used else 1)
+
+    def take(self, saga: str) -> bool:
+        """Reserve room for one flow until the next `measure`; returns whether there was any."""
+        if not self.room(saga):
+            return False
+        self._used[saga] += PARKED_PER_SLOT
+        return True
