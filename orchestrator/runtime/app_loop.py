@@ -28,13 +28,13 @@ _inherited: list[asyncio.AbstractEventLoop] = []
 
 def call_with_app_loop(work: Callable[[], T]) -> T:
     """Call an app's setup code; a loop that is running in this thread is hidden from it."""
-    with _as_current(), _as_running(None):
+    with _as_current(), as_running(None):
         try:
             return work()
         except RuntimeError as error:
             if str(error) != "no running event loop":
                 raise
-    with _as_current(), _as_running(_app_loop()):
+    with _as_current(), as_running(_app_loop()):
         return work()
 
 
@@ -92,21 +92,29 @@ def _current_loop() -> asyncio.AbstractEventLoop | None:
 
 
 @contextmanager
-def _as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
-    # asyncio exports these two functions for implementations of event loops
+def as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
+    """Mark a loop as this thread's running one, and hide the task that is running now."""
+    # asyncio exports these functions for implementations of event loops
     before = asyncio._get_running_loop()  # noqa: SLF001
+    # Since Python 3.14, a thread has one current task for all its loops
+    task = asyncio.current_task(before) if before is not None else None
+    if before is not None and task is not None:
+        asyncio._leave_task(before, task)  # noqa: SLF001
     asyncio._set_running_loop(loop)  # noqa: SLF001
     try:
         yield
     finally:
         asyncio._set_running_loop(before)  # noqa: SLF001
+        if before is not None and task is not None:
+            asyncio._enter_task(before, task)  # noqa: SLF001
 
 
 def _replace_after_fork() -> None:
     """A loop that several processes share loses its wake-ups to whichever reads them first."""
     if _loops:
         _inherited.append(_loops.pop())
-        if _current_loop() is _inherited[-1]:
+        # Newer Pythons have already forgotten the parent's current loop
+        if _current_loop() in (None, _inherited[-1]):
             _loops.append(asyncio.new_event_loop())
             asyncio.set_event_loop(_loops[0])
 

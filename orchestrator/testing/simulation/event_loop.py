@@ -13,6 +13,7 @@ from math import ceil
 from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
 
 from raytx.actors.runtime.blocked_connections import blocked_in_process, outside_call
+from raytx.orchestrator.runtime.app_loop import as_running
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -76,7 +77,12 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self._run_ready(handle)
 
     def _run_ready(self, handle: _Handle) -> None:
-        before, ready = events._get_running_loop(), self._ready  # noqa: SLF001 - for event loops
+        if events._get_running_loop() is not None:  # noqa: SLF001 - for event loops
+            # Such as the loop of an async test
+            with as_running(None):
+                self._run_ready(handle)
+            return
+        ready = self._ready
         ready.append(handle)
         events._set_running_loop(self)  # noqa: SLF001
         try:
@@ -90,7 +96,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                 else:
                     context.run(callback, *handle.arguments)
         finally:
-            events._set_running_loop(before)  # noqa: SLF001
+            events._set_running_loop(None)  # noqa: SLF001
 
     def time(self) -> float:
         return self.process.now_ms / 1_000

@@ -1,7 +1,10 @@
 """The event loop of an app's external calls."""
 
+import asyncio
 import subprocess
 import sys
+
+from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 
 # The child wakes its loop from a thread. A shared loop would leave the byte in the parent's socket
 FORKED = """
@@ -23,3 +26,11 @@ def test_a_forked_worker_does_not_share_the_loop_of_its_parent():
     )
 
     assert ended.stdout == "0 []\n"
+
+
+async def test_an_app_may_call_asyncio_run_while_a_task_imports_it():
+    """Python 3.14 keeps the current task by thread instead of by loop."""
+    task = asyncio.current_task()
+
+    assert call_with_app_loop(lambda: asyncio.run(asyncio.sleep(0, "ran"))) == "ran"
+    assert asyncio.current_task() is task
