@@ -39,6 +39,7 @@ from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import Call
 from raytx.orchestrator.runtime.app import App, load_app, same_app
 from raytx.orchestrator.runtime.input_shape import Shape
+from raytx.orchestrator.runtime.own_deployment import is_actor_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
@@ -55,7 +56,8 @@ class Deployment:
     """A deployment that runs in a process of its own.
 
     `owned` means that this program started it, so that `stop` ends it. `used` means that this
-    program keeps an embedded deployment alive; one that only inspects it does not.
+    program keeps an embedded deployment alive; one that only inspects it does not, and neither
+    does one of its own actors.
 
     `namespace` (of its Ray actors) and `run` change at every start. `address` is that of Ray's GCS.
     `dashboard` is a URL or ""; it may answer some seconds after the deployment serves.
@@ -251,7 +253,7 @@ def _find(place: Place, app_path: str | None) -> Deployment | None:
     if app_path is not None and not same_app(app_path, record.app):
         raise config_error(f"app: {record.app!r} runs on {place.data}, not {app_path!r}")
     try:
-        return _attach(place, used=True)
+        return _attach(place, used=not is_actor_of(record.namespace))
     except IndefiniteError:
         if place.running() is not None:
             raise

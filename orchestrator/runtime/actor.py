@@ -18,6 +18,7 @@ from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.own_deployment import become_actor_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
@@ -93,6 +94,7 @@ class Actor:
     ) -> None:
         self._process = process or Process()
         self._name, self._deployment = name, deployment
+        become_actor_of(deployment)
         self._settings = unpack_settings(settings)
         self._state, self._detail = "recovering", ""
         # Set once the actor serves or refuses

@@ -1,0 +1,12 @@
+"""Remembers the deployment that this process is an actor of, for clients that its handlers open."""
+
+_namespace = ""
+
+
+def become_actor_of(namespace: str) -> None:
+    global _namespace  # noqa: PLW0603 - a fact about the process, which handlers cannot pass on
+    _namespace = namespace
+
+
+def is_actor_of(namespace: str) -> bool:
+    return namespace == _namespace

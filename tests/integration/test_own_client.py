@@ -1,0 +1,23 @@
+"""A client in one of a deployment's own actors does not keep it alive."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raytx import connect
+from raytx.orchestrator.storage.processes import ask_to_end, is_alive
+from raytx.orchestrator.transaction_log.reader import wait_until_finished
+
+
+@pytest.mark.slow
+def test_an_embedded_deployment_stops_although_its_handler_is_connected(tmp_path: Path) -> None:
+    with connect(tmp_path / "data", app="integration.renewals:app") as client:
+        client.submit("renew", {"data": str(tmp_path / "data"), "month": 1}).outcome(60)
+        assert wait_until_finished(client.deployment.place, 60)
+        assert client.lookup(key="month-2").outcome(60).committed
+    supervisor = client.deployment.record.owner
+    still_runs = is_alive(supervisor)
+    ask_to_end(supervisor, 60)
+    assert not still_runs
