@@ -68,7 +68,7 @@ def correct_names(
 
 
 def unknown_code_hint(code: str | None, log: LogReader) -> str:
-    """A hint for an empty result: that no transaction aborted with this code; else empty."""
+    """A hint for an empty result: that no abort or parked step has this code; else empty."""
     seen = log.names("code") if code else []
     if not code or code in seen:
         return ""

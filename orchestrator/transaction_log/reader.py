@@ -34,6 +34,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.tables import CUTS, Snapshot
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
+    LIMIT_MAX,
     Backlog,
     TransactionQuery,
     TransactionSummary,
@@ -107,9 +108,16 @@ class LogReader:
         return text.strip().lower()
 
     def names(self, kind: str) -> list[str]:
-        """All names of a kind ("saga", "code" or "service") that the log's transactions have."""
+        """All names of a kind ("saga", "code" or "service") that the log's transactions have.
+
+        A code is that of an abort, or of a step that is parked now.
+        """
         terms = index_terms(self._sql, f"{kind} ", f"{kind}!")
-        return [term.removeprefix(f"{kind} ") for term in terms]
+        names = {term.removeprefix(f"{kind} ") for term in terms}
+        if kind == "code":
+            parked = self.find(TransactionQuery(parked=True, limit=LIMIT_MAX))
+            names.update(step.code for one in parked for step in one.parked_steps)
+        return sorted(names)
 
     def iterate(self) -> Iterator[TransactionSummary]:
         """All transactions in the order of their ids; the memory used does not grow with them."""

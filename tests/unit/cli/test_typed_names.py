@@ -19,6 +19,7 @@ from raytx.orchestrator.core.records import (
     Decided,
     Decision,
     EpochRecord,
+    Parked,
     TakeRequest,
 )
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
@@ -58,9 +59,9 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
         decided = Decided(
             IDS[0], Decision.ABORT, NOW, "OUT_OF_STOCK", "none", "inventory", "reserve", 1
         )
+        records += [decided, Parked(IDS[0], "reserve", "STUCK", "it jams", NOW, "inventory")]
         store.append(
-            [AppendRequest(1, 0, "first", 1, [EpochRecord(1, one) for one in (*records, decided)])],
-            NOW,
+            [AppendRequest(1, 0, "first", 1, [EpochRecord(1, one) for one in records])], NOW
         )
     return directory.path
 
@@ -163,6 +164,11 @@ def test_an_unused_code_is_reported_with_similar_ones(log: LogReader) -> None:
     assert "there are OUT_OF_STOCK" in unknown_code_hint("BROKE", log)
 
 
+def test_the_code_of_a_parked_step_is_known(log: LogReader) -> None:
+    assert unknown_code_hint("STUCK", log) == ""
+    assert "did you mean STUCK?" in unknown_code_hint("STUK", log)
+
+
 def run(*arguments: object, **environment: str):
     return CliRunner().invoke(
         build_cli("raytx.actors.shop:app"), [str(one) for one in arguments], env=environment
@@ -239,3 +245,8 @@ def test_simulated_failures_of_an_unknown_service_are_refused_before_the_start(
     with pytest.raises(DefiniteError, match="E_CONFIG: faults: service: no ") as caught:
         start_deployment(tmp_path / "file", APP, parse_settings([], {}, faults=faults))
     assert told in caught.value.message
+
+
+@pytest.mark.parametrize("command", WITH_FILTERS)
+def test_no_command_calls_the_code_of_a_parked_step_unknown(running: Path, command: str) -> None:
+    assert "has the code" not in run(*command.split(), "--code=stuck", "--data", running).stderr
