@@ -321,6 +321,7 @@ class ServiceActor(Actor):
         )
         self._spawn(self._attend_waiting())
         if len(held) >= RECOVERED_MAX:
+            self._spawn(self._count_open_rows())
             self._spawn(self._sweep_open_steps(held[-1]))
 
     def _open_runner(self, operations: Mapping[str, Operation], provider: Provider) -> list[Key]:
@@ -329,6 +330,7 @@ class ServiceActor(Actor):
         runner.check_kind()
         if isinstance(runner, SerializableRunner):
             self._locking = runner
+        self._store.count_open_rows(RECOVERED_MAX)
         return runner.open_keys(RECOVERED_MAX)
 
     async def _open_quarantine(self) -> None:
@@ -641,6 +643,12 @@ class ServiceActor(Actor):
             if decided := _of(batch, Kind.COMMIT, Kind.ROLLBACK):
                 self._stamps.note(batch)
                 self._enqueue([Work(command, "") for command in decided])
+
+    async def _count_open_rows(self) -> None:
+        """Count in small jobs, so that batches run between them."""
+        is_done = False
+        while not is_done:
+            is_done = await self._writer.result(partial(self._store.count_open_rows, RECOVERED_MAX))
 
     async def _sweep_open_steps(self, after: Key) -> None:
         """Ask about the open steps that were too many to track from the start."""

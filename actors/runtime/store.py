@@ -17,6 +17,7 @@ import msgspec
 from raytx.actors.runtime.cache import KeyGuesser, LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.open_rows import OpenRows
 from raytx.actors.runtime.state import Items, paged
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
@@ -112,6 +113,9 @@ class Store:
         self._steps: dict[str, set[str]] = {}
         self._guesser: KeyGuesser | None = None
         self._locks: Mapping[Key, LockRow | None] = {}
+        self.open_rows = OpenRows()
+        # How the batch that is being written changes their count
+        self._open_change = 0
         try:
             self.retention = self._stored_retention = _retention(tables)
             self._new = RecentIds(tables.newest_transaction(), NEW_IDS_MAX)
@@ -126,6 +130,12 @@ class Store:
     def open_keys(self, after: Key = ("", ""), limit: int = ALL_ROWS) -> list[Key]:
         """A page of the rows that are PREPARED or ASKED, oldest first."""
         return self.tables.open_keys(after, limit)
+
+    def count_open_rows(self, limit: int) -> bool:
+        """Add a page to `open_rows`, between two batches; returns whether all are counted."""
+        if (after := self.open_rows.counted_to) is not None:
+            self.open_rows.add_page(self.open_keys(after, limit), limit)
+        return self.open_rows.counted_to is None
 
     def lock_rows(self) -> list[LockRow]:
         found = []
@@ -262,6 +272,7 @@ class Store:
             else:
                 changes.locked.append(lock_row(*key, lock.execution, lock.position, _encode(lock)))
         self._locks = {}
+        self._open_change = self.open_rows.change(rows, was)
         self.tables.write(changes)
 
     def commit(self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None]) -> None:
@@ -272,6 +283,7 @@ class Store:
         """
         self.tables.commit()
         self._stored_retention = self.retention
+        self.open_rows.count += self._open_change
         self._values.update(values)
         transactions = {transaction for transaction, _ in rows}
         self._new.stored(transactions)

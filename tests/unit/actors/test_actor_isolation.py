@@ -354,10 +354,11 @@ async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, event
     rig.sleeping.add(txn(1))
     await rig.send(hold(1, "a"))
     await until(lambda: not rig.actor._in_doubt and not rig.actor._store._prepared)
-    assert (await rig.metric("held"), await rig.metric("in_doubt"), events) == (0, 0, ["serving"])
+    assert (await rig.metric("held"), await rig.metric("in_doubt"), events) == (1, 0, ["serving"])
     assert (len(rig.overdue), len(rig.actor._runner._prepared)) == (1, 0)
     assert await rig.send(commit(1, execution=0)) == [(1, "ack")]
     assert await rig.read(0, "get done") == [["a"]]
+    assert await rig.metric("held") == 0
 
 
 async def test_open_steps_are_read_in_pages_and_none_is_missed(start, monkeypatch) -> None:
@@ -375,3 +376,4 @@ async def test_open_steps_are_read_in_pages_and_none_is_missed(start, monkeypatc
     rig.decisions = {txn(20): replace(rollback(20), attempt=0, execution=0)}
     await until(lambda: len(rig.actor._store.open_keys()) == 29 and not rig.actor._in_doubt)
     assert (txn(20), "s") not in rig.actor._store.open_keys()
+    assert await rig.metric("held") == 29

@@ -84,6 +84,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     doubts, meter = InDoubtTracker(1_000), ServiceMeter("payment", {"malformed": 2})
     assert set(meter.snapshot(None, doubts, 0)["metrics"]) == {"serving", "connections_refused"}
     store = Store(SqliteServiceTables(path, "payment", "run"))
+    store.open_rows.add_page([("a", "pay"), ("b", "pay"), ("sleeper", "pay")], 10)
     doubts.refresh(("a", "pay"), 0)
     doubts.refresh(("b", "pay"), 1_500)
     assert doubts.due(1_000, 10) == [("a", "pay")]
@@ -94,7 +95,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     assert series(found, "answers") == [
         {"service": "payment", "message": "prepare", "status": "yes", "value": 2}
     ]
-    assert (total(found, "held"), total(found, "in_doubt"), total(found, "pending")) == (2, 1, 3)
+    assert (total(found, "held"), total(found, "in_doubt"), total(found, "pending")) == (3, 1, 3)
     (batch,) = series(found, "batch_ms")
     assert (batch["count"], batch["sum"]) == (1, 250)
     # The commit of its opening.
