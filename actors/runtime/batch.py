@@ -351,13 +351,11 @@ class BatchRunner:
     def _call_first(
         self, work: Work, operation: Operation, row: Row | None, batch: Batch
     ) -> Reply | None:
-        """Record a prepare before its external call, or refuse it if the provider is down."""
+        """Record a prepare before its external call, unless the provider's breaker is open."""
         command = work.command
         if row is None and operation.calls_outside:
             if operation.is_async and self._provider and not self._provider.may_begin():
-                # Without a row, since nothing is held
-                problem = clipped(self._provider.problem)
-                return ledger.answer(command, Status.NO, ErrorCode.UNAVAILABLE, problem)
+                return _held_back(command, self._provider)
             batch.put(ledger.asked(command, batch.now_ms))
             batch.wait(replace(work, is_only=True))
         return None
@@ -697,6 +695,17 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
         message = f"{operation.name} returned {len(encoded)} bytes, at most {RESULT_BYTES_MAX}"
         raise RefusedRequest(ErrorCode.TOO_LARGE, message)
     return encoded, decoded
+
+
+def _held_back(command: Command, provider: Provider) -> Reply:
+    """Have a new prepare wait for the breaker's probes, or refuse it; either way it gets no row."""
+    problem = clipped(provider.problem)
+    # Each prepare waits at least once, since a probe that began with it may be about to succeed
+    if command.attempt > 1 and provider.is_down():
+        return ledger.answer(command, Status.NO, ErrorCode.UNAVAILABLE, problem)
+    return ledger.answer(
+        command, Status.NOT_YET, "", problem, retry_after_ms=provider.retry_after_ms
+    )
 
 
 def _not_yet(command: Command, reply: NotYet) -> Reply:

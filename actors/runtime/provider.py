@@ -9,7 +9,12 @@ from typing import Final
 from urllib.error import URLError
 
 from raytx.actors.runtime.cache import LruCache
-from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerPolicy, BreakerState
+from raytx.orchestrator.core.circuit_breaker import (
+    QUIET_PROBES,
+    Breaker,
+    BreakerPolicy,
+    BreakerState,
+)
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # How many failing transactions are remembered
@@ -52,9 +57,10 @@ class Provider:
     """The provider that a service calls, with a circuit breaker of its own.
 
     The breaker opens when the calls of several transactions fail in a row because the provider
-    cannot be reached, takes too long or answers with a status of 500 or more. New prepares are
-    refused then, except for a few that find out whether it answers again. Commits and rollbacks go
-    on.
+    cannot be reached, takes too long or answers with a status of 500 or more. Commits and rollbacks
+    go on, and a few new prepares probe whether it answers again. The other new prepares wait for
+    those probes, because the failures may have been those of single requests. They are refused only
+    while the probes keep failing too.
 
     A transaction that keeps failing while others get answers says nothing about the provider, which
     may be replaying a stored error. So its failures count only until the next good answer.
@@ -64,15 +70,27 @@ class Provider:
         self, service: str, policy: BreakerPolicy, monotonic_s: Callable[[], float] = time.monotonic
     ) -> None:
         self._service, self._monotonic_s = service, monotonic_s
-        self._breaker = Breaker(policy, self._log_change)
+        self._policy, self._breaker = policy, Breaker(policy, self._log_change)
+        # How many transactions in a row have first failed while the breaker was open, and when the
+        # last of them did
+        self._failed_probes = self._probe_failed_ms = 0
         self._answers = 0
         # By transaction: `_answers` at its first failure
         self._first_failures: LruCache[str, int] = LruCache(FAILING_MAX)
 
     @property
     def problem(self) -> str:
-        """Why new prepares are refused."""
+        """Why new prepares wait or are refused."""
         return f"the provider of {self._service} does not answer: {self._breaker.last_error}"
+
+    @property
+    def retry_after_ms(self) -> int:
+        """When a prepare that waits for the probes should be sent again."""
+        return max(self._policy.probe_ms // 2, 1)
+
+    def is_down(self) -> bool:
+        """Whether the probes keep failing, so that waiting for them is of no use."""
+        return self._failed_probes >= self._policy.failures and self._has_failed_lately()
 
     def may_begin(self) -> bool:
         """Whether a new transaction may call the provider; used from the thread of the store."""
@@ -81,6 +99,7 @@ class Provider:
     def answered(self) -> None:
         """A call has returned, or failed for another reason than the provider's state."""
         self._answers += 1
+        self._failed_probes = 0
         self._breaker.on_good_answer(self._now_ms())
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
@@ -89,9 +108,18 @@ class Provider:
             return
         if not is_unreachable(error):
             self.answered()
-        elif self._first_failures.get(transaction, self._answers) == self._answers:
+            return
+        first = self._first_failures.get(transaction, -1)
+        if first < 0 and self._breaker.state is not BreakerState.CLOSED:
+            self._failed_probes = self._failed_probes + 1 if self._has_failed_lately() else 1
+            self._probe_failed_ms = self._now_ms()
+        if first in (-1, self._answers):
             self._first_failures.put(transaction, self._answers)
             self._breaker.on_not_serving(transaction, message, self._now_ms())
+
+    def _has_failed_lately(self) -> bool:
+        """Whether the last probe to fail is recent enough to say something about the present."""
+        return self._now_ms() - self._probe_failed_ms <= QUIET_PROBES * self._policy.probe_ms
 
     def _now_ms(self) -> int:
         return int(self._monotonic_s() * 1_000)

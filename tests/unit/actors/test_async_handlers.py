@@ -358,14 +358,33 @@ async def test_prepares_that_hang_leave_turns_for_commits_and_rollbacks(office: 
     assert (reply.kind, reply.status) == (Kind.COMMIT, Status.ACK)
 
 
-async def test_while_the_provider_does_not_answer_new_transactions_are_refused(
-    office: Office,
-) -> None:
+async def open_the_breaker(office: Office) -> None:
     for number in range(1, 4):
         office.cards.next = [ConnectionRefusedError("no route")]
         assert (await office.ask(Kind.PREPARE, number=number)).status is Status.ERROR
         office.now_s += 1
-    reply = await office.ask(Kind.PREPARE, number=9)
+
+
+async def test_new_transactions_wait_for_the_probes_of_an_open_breaker(office: Office) -> None:
+    await open_the_breaker(office)
+    for attempt in range(1, 4):
+        reply = await office.ask(Kind.PREPARE, attempt, number=9)
+        assert (reply.status, reply.retry_after_ms) == (Status.NOT_YET, 500)
+    assert office.row(9) is None
+    office.now_s += 1
+    for number in range(10, 13):
+        assert (await office.ask(Kind.PREPARE, number=number)).status is Status.YES
+    assert (await office.ask(Kind.PREPARE, 4, number=9)).status is Status.YES
+
+
+async def test_while_the_probes_fail_new_transactions_are_refused(office: Office) -> None:
+    await open_the_breaker(office)
+    office.now_s += 1
+    for number in range(4, 7):
+        office.cards.next = [ConnectionRefusedError("no route")]
+        assert (await office.ask(Kind.PREPARE, number=number)).status is Status.ERROR
+    assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
+    reply = await office.ask(Kind.PREPARE, 2, number=9)
     assert (reply.status, reply.code) == (Status.NO, "E_UNAVAILABLE")
     # What the error says is about another transaction
     assert reply.message == "the provider of cards does not answer: ConnectionRefusedError"
@@ -394,7 +413,7 @@ async def test_a_request_that_cannot_be_read_is_no_answer_of_the_provider(
         patch.setattr(batch, "read_request", refuse)
         for number in range(1, 4):
             assert (await office.ask(Kind.COMMIT, number=number)).message == "the model has changed"
-    assert (await office.ask(Kind.PREPARE, number=9)).code == "E_UNAVAILABLE"
+    assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
 
 
 async def test_errors_of_single_requests_do_not_shut_the_provider(office: Office) -> None:

@@ -62,3 +62,37 @@ def test_another_outage_opens_it_again(error):
     for second in range(20):
         traffic.fail([*STUCK, *(f"new-{number}" for number in range(second))], error)
     assert traffic.admitted(10) == 3
+
+
+def outage(seconds):
+    """Traffic in which the breaker has opened, and all probes have failed for so many seconds."""
+    traffic = Traffic()
+    for _ in range(4):
+        traffic.fail(STUCK, ServerError())
+    for second in range(seconds):
+        traffic.fail([f"probe-{second}-{number}" for number in range(3)], ServerError())
+    return traffic
+
+
+def test_the_retries_of_the_steps_that_opened_it_do_not_show_that_the_provider_is_down():
+    traffic = outage(0)
+    for _ in range(60):
+        traffic.fail(STUCK, ServerError())
+        assert not traffic.provider.is_down()
+    assert traffic.admitted(10) == 3
+
+
+def test_the_provider_is_down_from_the_tenth_failed_probe_until_an_answer():
+    assert not outage(3).provider.is_down()
+    traffic = outage(4)
+    assert traffic.provider.is_down()
+    traffic.provider.answered()
+    assert not traffic.provider.is_down()
+
+
+def test_probes_that_failed_a_while_ago_do_not_count():
+    traffic = outage(4)
+    traffic.now_s += 3
+    assert not traffic.provider.is_down()
+    traffic.fail(["another"], ServerError())
+    assert not traffic.provider.is_down()
