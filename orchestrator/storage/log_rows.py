@@ -10,7 +10,7 @@ import hashlib
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -34,7 +34,7 @@ from raytx.orchestrator.core.records import (
     Woken,
 )
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import Sql
+from raytx.orchestrator.storage.tables import Snapshot, Sql
 
 # The first digits of a transaction's id: its time in units of 256 ms.
 BUCKET_DIGITS = 10
@@ -264,6 +264,49 @@ def stored_act(number: int, data: bytes) -> StoredAct:
     envelope = decode_record(data)
     assert isinstance(envelope.record, Act)
     return StoredAct(number, envelope.at_ms, envelope.record)
+
+
+class LogLookups(Protocol):
+    """The reads that answer a shard's lookups, all on one state of the log.
+
+    With `brief`, the stages, wakes and events of flows are left out.
+    """
+
+    @property
+    def last_record(self) -> int: ...
+
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]: ...
+
+    def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]: ...
+
+    def sizes(self, transactions: Sequence[str], *, brief: bool) -> Counter[str]: ...
+
+    def stored(self, transactions: Sequence[str], *, brief: bool) -> list[StoredTransaction]: ...
+
+    def close(self) -> None: ...
+
+
+class SqlLookups:
+    """`LogLookups` on a snapshot of a database, which it closes."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._sql, self.last_record = snapshot, snapshot.meta["last_record"]
+
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
+        return bound_to(self._sql, keys)
+
+    def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]:
+        return undecided_sleepers(self._sql, transactions)
+
+    def sizes(self, transactions: Sequence[str], *, brief: bool) -> Counter[str]:
+        left_out = dict.fromkeys(transactions, 0) if brief else None
+        return stored_sizes(self._sql, transactions, left_out)
+
+    def stored(self, transactions: Sequence[str], *, brief: bool) -> list[StoredTransaction]:
+        return load_stored(self._sql, transactions, no_flow_records if brief else all_flow_records)
+
+    def close(self) -> None:
+        self._sql.close()
 
 
 class TimeIndex:

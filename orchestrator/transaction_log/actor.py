@@ -25,14 +25,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.log_rows import (
-    all_flow_records,
-    bound_to,
-    load_stored,
-    no_flow_records,
-    stored_sizes,
-    undecided_sleepers,
-)
+from raytx.orchestrator.storage.log_rows import LogLookups, SqlLookups
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -81,16 +74,18 @@ class LogProcess(Process):
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
         return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
 
+    def read_log(self, spec: LogSpec) -> LogLookups:
+        """Take a snapshot, which also shows the writes of a successor."""
+        return SqlLookups(place_at(spec.data_dir).read_log())
+
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str] | None:
-        """Read from a snapshot, which also shows the writes of a successor."""
-        with closing(place_at(spec.data_dir).read_log()) as log:
-            asleep = undecided_sleepers(log, request.transactions) if request.sleepers_by_id else []
-            ids = list({*request.transactions, *bound_to(log, request.keys).values()} - {*asleep})
-            left_out = dict.fromkeys(ids, 0) if request.is_brief else None
-            if len(ids) > 1 and stored_sizes(log, ids, left_out).total() > REPLY_BYTES_MAX:
+        """Return None if the reply would be too large, so that the shard asks for less."""
+        with closing(self.read_log(spec)) as log:
+            asleep = log.undecided_sleepers(request.transactions) if request.sleepers_by_id else []
+            ids = sorted({*request.transactions, *log.bound_to(request.keys).values()} - {*asleep})
+            if len(ids) > 1 and log.sizes(ids, brief=request.is_brief).total() > REPLY_BYTES_MAX:
                 return None
-            found = load_stored(log, ids, no_flow_records if request.is_brief else all_flow_records)
-            stamp = log.meta["last_record"]
+            found, stamp = log.stored(ids, brief=request.is_brief), log.last_record
         return [*(msgspec.structs.replace(one, stamp=stamp) for one in found), *asleep]
 
 

@@ -59,6 +59,38 @@ class LogContents(Contents):
     def watermark_ms(self) -> int:
         return int(self.meta["watermark_ms"])
 
+    @property
+    def last_record(self) -> int:
+        return int(self.meta["last_record"])
+
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
+        return {key: one.begun.transaction for key in keys if (one := self.by_key(key))}
+
+    def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]:
+        return [
+            one.begun.transaction
+            for one in self.stored(transactions)
+            if one.flow
+            and one.flow.wake_ms not in (None, WAKE_CANCELLED)
+            and not one.flow.abandoned()
+        ]
+
+    def stored(
+        self, transactions: Sequence[str], *, brief: bool = False
+    ) -> list[StoredTransaction]:
+        found = [self.transactions[txn] for txn in transactions if txn in self.transactions]
+        return [
+            replace(one, flow=FlowRecords(wake_ms=one.flow.wake_ms)) if brief and one.flow else one
+            for one in found
+        ]
+
+    def sizes(self, transactions: Sequence[str], *, brief: bool = False) -> Counter[str]:
+        found = self.stored(transactions, brief=brief)
+        return Counter({one.begun.transaction: len(msgspec.msgpack.encode(one)) for one in found})
+
+    def close(self) -> None:
+        """Do nothing: as `LogLookups`, the contents hold no resource."""
+
     def by_key(self, key: str) -> StoredTransaction | None:
         return self.transactions.get(self.keys.get(digest_of_key(key), ""))
 
@@ -184,15 +216,13 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         )
 
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
-        return {key: one.begun.transaction for key in keys if (one := self.contents.by_key(key))}
+        return self.contents.bound_to(keys)
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
-        known = self.contents.transactions
-        return [known[txn] for txn in transactions if txn in known]
+        return self.contents.stored(transactions)
 
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
-        found = self.stored(transactions)
-        return Counter({one.begun.transaction: len(msgspec.msgpack.encode(one)) for one in found})
+        return self.contents.sizes(transactions)
 
     def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
         found = sorted(

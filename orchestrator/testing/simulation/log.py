@@ -10,14 +10,13 @@ from contextlib import suppress
 import msgspec
 
 from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.core.records import (
     AppendReply,
     AppendStatus,
-    LoadRequest,
     StoredTransaction,
     TakeRequest,
 )
+from raytx.orchestrator.storage.log_rows import LogLookups
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.tables import Owner, StoreFullError
 from raytx.orchestrator.testing.simulation.calm_phase import APPEND, APPENDED
@@ -59,20 +58,13 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         self.wrote()
         return self._store
 
-    def load(self, _spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str]:
-        superseded = self.cluster.log_epoch != self._store.tables.epoch
-        log = self.cluster.stores.read_log() if superseded else self.contents
-        found = [*map(log.by_key, request.keys), *map(log.transactions.get, request.transactions)]
-        stamp = log.meta["last_record"]
-        stored = [msgspec.structs.replace(one, stamp=stamp) for one in found if one is not None]
-        self._note_decisions(stored)
-        by_id = request.sleepers_by_id
-        return [
-            one.begun.transaction
-            if by_id and is_asleep(one) and one.flow and not one.flow.abandoned()
-            else one
-            for one in stored
-        ]
+    def read_log(self, _spec: LogSpec) -> LogLookups:
+        cluster, tables = self.cluster, self._store.tables
+        if cluster.log_epoch == tables.epoch:
+            return cluster.stores.log_lookups(tables)
+        # The reply may have decisions of a successor that died before it could report them
+        self._note_decisions(cluster.stores.read_log().transactions.values())
+        return cluster.stores.log_lookups(None)
 
     def owner(self, partition: int) -> Owner:
         """Return the owner of a partition; shard -1 where it has none."""

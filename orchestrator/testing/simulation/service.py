@@ -434,10 +434,14 @@ class _Request:
         except Exception as raised:  # noqa: BLE001 - the handler's caller gets it
             error = raised
         self._handled = self._handled or service.handled
+        ran = [kind.name for kind, _ in service.handled]
+        if error is None and ran != [self._command.kind.name]:
+            what = f"{self._command.kind.name} of {self._command.transaction} {self._command.step}"
+            service.cluster.violation("X", f"{service.role} ran the handlers {ran} for {what}")
         if error is None and not isinstance(returned, Refused | NotYet):
-            for kind, call in self._handled:
-                if wrong := service.cluster.outside.did(service.role, kind, call):
-                    service.cluster.violation("X", wrong)
+            wrong = service.cluster.outside.did(service.role, *self._handled[0])
+            if wrong:
+                service.cluster.violation("X", wrong)
         if self._is_answered:
             service.after(0, partial(service.loop.run, self._settle, returned, error))
 

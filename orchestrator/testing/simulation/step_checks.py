@@ -10,8 +10,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from raytx.actors.runtime.batch import Batch, BatchRunner, Runs, Work
+from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.locks import Writes
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.core.messages import Command, Kind, Reply
+from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.testing.simulation.world import World
 
@@ -24,6 +26,8 @@ class StepChecks:
     def __init__(self, world: World, runner: BatchRunner, report: Callable[[str], None]) -> None:
         self._world, self._runner, self._report = world, runner, report
         self._watched: _WatchedState | None = None
+        # What each step read when it last voted yes in this process
+        self._holders: dict[Key, _WatchedState] = {}
 
     def watched(self, state: State) -> State:
         """Return the state for the handler of a locking step, which notes what it reads."""
@@ -41,21 +45,25 @@ class StepChecks:
         return reply
 
     def _check_reads(self, command: Command, reply: Reply, batch: Batch) -> None:
-        """No vote, refusal or error may rest on a key that another transaction is changing."""
+        """No vote, refusal or error may rest on, or change, what another transaction holds."""
         state, locks = self._watched, self._runner.locks
         if state is None or locks is None:
             return
+        own = locks.rows_of(command.transaction).get(command.step)
+        if reply.status is Status.YES and own is not None:
+            self._holders[command.transaction, command.step] = state
+        else:
+            own = None
+        answered = f"answered {reply.status.name} to {command.transaction} {command.step}"
         for lock in locks.rows():
-            for key, value in lock.writes.items():
-                if lock.row.transaction == command.transaction:
-                    break
-                if key in state.reads or (
-                    state.has_listed(key) and (value is None) != (batch.state.value(key) is None)
-                ):
-                    self._report(
-                        f"answered {reply.status.name} to {command.transaction} {command.step} "
-                        f"after reading {key!r}, which {lock.row.transaction} is changing"
-                    )
+            other = lock.row.transaction
+            if other == command.transaction:
+                continue
+            for key in state.affected_by(lock.writes, batch):
+                self._report(f"{answered} after reading {key!r}, which {other} is changing")
+            if own and (theirs := self._holders.get((other, lock.row.step))) is not None:
+                for key in theirs.affected_by(own.writes, batch):
+                    self._report(f"{answered} after writing {key!r}, which {other} has read")
 
     def _check_stamp(self, command: Command) -> None:
         """A snapshot from before a decision must be able to undo the batch that applies it."""
@@ -76,8 +84,14 @@ class _WatchedState(State):
         self._written: set[str] = set()
         self._prefixes: list[str] = []
 
-    def has_listed(self, key: str) -> bool:
-        return key.startswith(tuple(self._prefixes))
+    def affected_by(self, writes: Writes, batch: Batch) -> Iterator[str]:
+        """Yield the written keys that were read, or that enter or leave a listed range."""
+        for key, value in writes.items():
+            is_listed = key.startswith(tuple(self._prefixes))
+            if key in self.reads or (
+                is_listed and (value is None) != (batch.state.value(key) is None)
+            ):
+                yield key
 
     def __getitem__(self, key: str) -> Any:
         self._read(key)

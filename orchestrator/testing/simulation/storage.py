@@ -16,7 +16,13 @@ from raytx.orchestrator.admin.audit import audit_snapshots
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, StepState
-from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key, load_stored
+from raytx.orchestrator.storage.log_rows import (
+    LogLookups,
+    SqlLookups,
+    decode_record,
+    digest_of_key,
+    load_stored,
+)
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
@@ -95,6 +101,10 @@ class Stores(ABC):
 
     @abstractmethod
     def close(self) -> None: ...
+
+    def log_lookups(self, owner: LogTables | None) -> LogLookups:
+        """Return what the log's `load` reads; see `read_log`."""
+        return self.read_log(owner)
 
     def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it
         """Return whether a service is known to have written anything since it first opened."""
@@ -219,6 +229,9 @@ class SqlStores(Stores):
             contents.transactions[one.begun.transaction] = one
             contents.keys[digest_of_key(one.begun.key)] = one.begun.transaction
         return contents
+
+    def log_lookups(self, owner: LogTables | None) -> LogLookups:  # noqa: ARG002
+        return SqlLookups(self._read("log"))
 
     def read_service(self, name: str) -> LedgerReader:
         return self._world.app.by_service[name].reader(self._read(name))
