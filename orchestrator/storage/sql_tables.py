@@ -15,6 +15,7 @@ from raytx.orchestrator.storage.log_rows import (
     STAGE_KINDS,
     as_decided,
     bound_to,
+    count_sleepers,
     is_whole,
     load_parked,
     load_pauses,
@@ -178,6 +179,9 @@ class SqlLogTables(LogTables):
     def first_wake_ms(self) -> float:
         found = self.sql.value("SELECT min(wake_ms) FROM sleepers")
         return inf if found is None else found
+
+    def count_sleepers(self) -> dict[tuple[str, int], int]:
+        return count_sleepers(self.sql)
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         rows = self.sql.rows_in("SELECT number, data FROM acts WHERE txn IN", transactions)

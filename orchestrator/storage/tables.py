@@ -445,6 +445,10 @@ class LogTables(Tables):
         """The lowest `wake_ms` of all sleepers; infinity if there are none."""
 
     @abstractmethod
+    def count_sleepers(self) -> dict[tuple[str, int], int]:
+        """Count the sleepers by saga and version, which reads all of them."""
+
+    @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         """The operator actions on these transactions."""
 

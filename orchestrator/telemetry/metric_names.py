@@ -81,7 +81,8 @@ _LOG = (
     _counter("log_records", "Records stored"),
     _histogram("log_commit_records", "Records per commit"),
     _gauge("log_queue", "Appends and jobs waiting for the log's next commit"),
-    _gauge("log_open", "Open transactions in the log"),
+    _gauge("log_open", "Open transactions in the log, without sleeping flows"),
+    _gauge("sleeping", "Flows that wait for an event or a timer", "saga"),
     _gauge("parked", "Transactions with a parked step"),
     _gauge("parked_steps", "Parked steps", "code"),
     _gauge("database_away", "1 while the log waits for PostgreSQL, else 0"),
@@ -97,7 +98,9 @@ _SERVICE = (
     _histogram("batch_messages", "Messages per database transaction", "service"),
     _histogram("batch_ms", "Duration of a batch, including handlers and commit", "service"),
     _gauge("pending", "Messages waiting for a service's next batch", "service"),
-    _gauge("held", "Prepared steps without a decision", "service"),
+    _gauge(
+        "held", "Prepared steps without a decision, including those of sleeping flows", "service"
+    ),
     _gauge("in_doubt", "Prepared steps whose decision is overdue", "service"),
     _counter("inquiries", "Requests for overdue decisions", "service"),
     _gauge("lock_holders", "Transactions that hold locks", "service"),

@@ -258,6 +258,11 @@ class TransactionLog(Actor):
         metrics.value("restarts", store.tables.restarts)
         metrics.value("epoch", store.tables.epoch)
         metrics.value("log_open", store.open_count)
+        sleeping: Counter[str] = Counter()
+        for (saga, _), count in store.sleeper_counts.items():
+            sleeping[saga] += count
+        for saga, count in sleeping.items():
+            metrics.value("sleeping", count, saga=saga)
         metrics.value("log_queue", writer.waiting)
         metrics.value("log_appends", writer.appended)
         metrics.value("log_records", writer.records.sum)

@@ -29,7 +29,6 @@ from raytx.orchestrator.storage.log_rows import (
     COMMITTED,
     bound_to,
     code_term,
-    count_sleepers,
     load_parked,
     records_of,
     saga_term,
@@ -37,6 +36,7 @@ from raytx.orchestrator.storage.log_rows import (
     waits_in,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Snapshot, Sql
+from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.values.redaction import redact
 
 LIMIT_MAX = 10_000
@@ -243,7 +243,7 @@ def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
         Counter((step.service, step.code) for step in steps),
         len(parked) > PARKED_MAX,
         _by_step([record for records in waits.values() for record in records]),
-        count_sleepers(sql),
+        sleeper_counts(sql),
         {(step.service, step.code): redact(step.message) for step in reversed(steps)},
     )
 

@@ -21,7 +21,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
     StoredAct,
     bound_to,
-    count_sleepers,
     decode_record,
     index_terms,
     indexed_rows,
@@ -45,6 +44,7 @@ from raytx.orchestrator.transaction_log.queries import (
     named,
     summary_of,
 )
+from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.transaction_log.verify import problems
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
@@ -221,7 +221,7 @@ class LogReader:
 
     def sleeper_counts(self) -> dict[tuple[str, int], int]:
         """The number of sleeping flows by saga and version."""
-        return count_sleepers(self._sql)
+        return sleeper_counts(self._sql)
 
     def backlog(self, now_ms: int) -> Backlog:
         return backlog_of(self._sql, now_ms)

@@ -47,6 +47,7 @@ from raytx.orchestrator.storage.tables import (
     SupersededError,
 )
 from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
+from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.watermark import Watermark
 
 T = TypeVar("T")
@@ -87,6 +88,7 @@ class LogStore:
         self._clock = clock
         self._memory: LogMemory
         self._watermark: Watermark
+        self._sleepers: SleeperCounts
         self.last_record = 0
         # No sleeper is due before this time
         self._first_wake_ms: float
@@ -100,6 +102,11 @@ class LogStore:
     def open_count(self) -> int:
         """How many transactions have not ended, without sleepers."""
         return len(self._open)
+
+    @property
+    def sleeper_counts(self) -> Counts:
+        """How many flows sleep, by saga and version; safe to read from any thread."""
+        return self._sleepers.counts
 
     @property
     def watermark_ms(self) -> int:
@@ -236,6 +243,7 @@ class LogStore:
             )
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
+            self._sleepers.update(changes, known.stored)
             self._save_sequences(requests, changes)
         self.last_record = batch.last_record
         if changes.slept or changes.due:
@@ -313,6 +321,7 @@ class LogStore:
         try:
             yield changes
             self._watermark.save(changes)
+            self._sleepers.save(changes)
             self.tables.write(changes)
             self.tables.commit()
         except SupersededError:
@@ -341,6 +350,7 @@ class LogStore:
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
+        self._sleepers = SleeperCounts(self.tables)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
 

@@ -34,6 +34,7 @@ from raytx.orchestrator.core.records import (
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
     STAGE_KINDS,
+    count_sleepers,
     decode_record,
     digest_of_key,
     flow_kind,
@@ -41,6 +42,7 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Snapshot
+from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 
 PROBLEMS_MAX = 100
 _CHUNK = 1_000
@@ -211,6 +213,8 @@ class _Verification:
             rows = self._sql.value(f"SELECT COUNT(*) FROM {table}")  # noqa: S608 - constants
             if rows != self._sleepers:
                 self._found.append(f"the index has {rows} sleepers, the log holds {self._sleepers}")
+        if sleeper_counts(self._sql) != count_sleepers(self._sql):
+            self._found.append("the stored counts of sleepers do not match their index")
         for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):
             if self._resolved.get(sequence) != (txn, step):
                 self._found.append(

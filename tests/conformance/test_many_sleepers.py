@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.flow_log import FlowLog, event
+from conformance.flow_log import FlowLog, event, flow_begun, step, wait
 from raytx.orchestrator.admin.backup import back_up, loaded
 from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.core.records import DueRequest, Ended, Woken
@@ -103,6 +103,24 @@ def test_orders_and_a_restart_take_the_same_work_beside_sleepers(
     log.store.close()
 
 
+@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+def test_sleepers_are_counted_without_reading_them(name, request, monkeypatch) -> None:
+    place = new_place(request.getfixturevalue("tmp_path" if name == "sqlite" else "postgres_url"))
+    log = FlowLog(place.open_log)
+    signalled, cancelled, again, *_ = log.sleepers(5)
+    brief = log.id()
+    log.append(event(signalled), Woken(signalled, 1, NOW))
+    log.append(decided(cancelled, ABORT), Ended(cancelled, NOW))
+    # One flow wakes and sleeps in the same batch, and another sleeps and wakes
+    log.append(event(again), Woken(again, 1, NOW), wait(again, 2))
+    log.append(flow_begun(brief), step(brief), wait(brief, 1), event(brief), Woken(brief, 1, NOW))
+    assert log.store.sleeper_counts == log.store.tables.count_sleepers() == {("order", 1): 3}
+    monkeypatch.setattr("raytx.orchestrator.transaction_log.sleeper_counts.count_sleepers", None)
+    with closing(LogReader(place.read_log())) as reader:
+        assert reader.sleeper_counts() == reader.backlog(NOW).sleepers == {("order", 1): 3}
+    log.store.close()
+
+
 def test_an_expired_day_of_sleepers_is_not_copied(postgres_url) -> None:
     log = FlowLog(new_place(postgres_url).open_log)
     first, *others = log.sleepers(SLEEPERS)
@@ -137,6 +155,7 @@ def test_sleepers_and_lock_rows_survive_copies_and_backups(tmp_path, postgres_ur
         with closing(place.open_service("stock", "run")) as tables:
             assert tables.lock_rows() == [lock]
         log = FlowLog(place.open_log)
+        assert log.store.sleeper_counts == {("order", 1): 2}
         log.sequence = 100
         log.append(event(asleep))
         assert log.due() == [asleep, signalled]

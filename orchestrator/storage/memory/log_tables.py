@@ -246,6 +246,9 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def first_wake_ms(self) -> float:
         return min((row[-1] for row in self.contents.sleepers.values()), default=inf)
 
+    def count_sleepers(self) -> dict[tuple[str, int], int]:
+        return dict(Counter((row[2], row[3]) for row in self.contents.sleepers.values()))
+
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         return [
             one.act for one in self.contents.acts.values() if one.act.transaction in transactions

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from conformance.flow_log import flow_begun, step, wait
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.store import Store
@@ -73,6 +74,11 @@ async def test_the_log_reports_what_it_stored_and_what_is_parked(tmp_path: Path)
     log._endpoint.count("oversized")
     reported = msgspec.msgpack.decode(await log.status())["figures"]
     assert series(reported, "connections_refused") == [{"reason": "oversized", "value": 1}]
+    flows = [make_id(NOW_MS, 7, 1, number) for number in (2, 3)]
+    records = [one for txn in flows for one in (flow_begun(txn), step(txn), wait(txn, 1))]
+    await log.append(encode(AppendRequest(1, 0, "first", 2, [EpochRecord(1, r) for r in records])))
+    reported = msgspec.msgpack.decode(await log.status())["figures"]
+    assert series(reported, "sleeping") == [{"saga": "order", "value": 2}]
     log._purging.cancel()
     log._writer.close()
     log._readers.shutdown()

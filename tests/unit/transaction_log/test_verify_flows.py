@@ -25,6 +25,7 @@ _NO_WAIT = "the index of sleepers does not have its wait"
         ("DELETE FROM sleepers", _NO_WAIT),
         ("UPDATE sleepers SET wake_ms = wake_ms + 1", _NO_WAIT),
         ("UPDATE sleepers SET stage = 0", _NO_WAIT),
+        ("UPDATE meta SET value = x'90' WHERE name = 'sleepers'", "stored counts of sleepers"),
         ("UPDATE transactions SET ended_sequence = 0", _NO_WAIT),
         ("UPDATE transactions SET ended_sequence = -1", "the index has 2 sleepers"),
         (f"INSERT INTO sleepers VALUES ({_WOKEN}, 7, 'order', 1, 1, 3, 1)", "has 2 sleepers"),

@@ -1,0 +1,62 @@
+"""How many flows sleep, by saga and version, without a query that reads them all.
+
+The log stores the counts as a named value, in the same transaction as the sleepers. Older data and
+a fresh copy lack the value, and their sleepers are counted until an owner has stored it.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from raytx.orchestrator.core.records import StoredTransaction
+from raytx.orchestrator.storage.log_rows import count_sleepers
+from raytx.orchestrator.storage.tables import LogChanges, LogTables, Snapshot
+
+Counts = dict[tuple[str, int], int]
+_NAME: Final = "sleepers"
+
+
+def sleeper_counts(log: Snapshot) -> Counts:
+    return _stored_or(log.meta.get(_NAME), lambda: count_sleepers(log))
+
+
+class SleeperCounts:
+    """The counts of the log's owner.
+
+    Attributes:
+        counts: safe to read from any thread. A version whose flows have all woken stays, with 0.
+    """
+
+    def __init__(self, tables: LogTables) -> None:
+        stored = tables.meta(_NAME)
+        self.counts = _stored_or(stored, tables.count_sleepers)
+        self._is_saved = stored is not None or not self.counts
+
+    def update(self, changes: LogChanges, before: Mapping[str, StoredTransaction]) -> None:
+        """Count the flows that a batch puts to sleep or wakes; `before` has their stored state."""
+        if not changes.slept and not changes.woken:
+            return
+        counts = Counter(self.counts)
+        counts.update((saga, version) for _, _, saga, version, *_ in changes.slept)
+        for (txn,) in changes.woken:
+            # Otherwise it fell asleep in this batch, and never had a row
+            if (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
+                counts[one.begun.saga, one.begun.version] -= 1
+        self.counts, self._is_saved = dict(counts), False
+
+    def save(self, changes: LogChanges) -> None:
+        if not self._is_saved:
+            rows = [(*version, count) for version, count in sorted(self.counts.items()) if count]
+            changes.meta.append((_NAME, msgspec.msgpack.encode(rows)))
+            self._is_saved = True
+
+
+def _stored_or(stored: bytes | None, count: Callable[[], Counts]) -> Counts:
+    """A damaged value must not stop the log, since the sleepers can be counted again."""
+    try:
+        rows = msgspec.msgpack.decode(stored or b"", type=list[tuple[str, int, int]])
+    except (msgspec.DecodeError, TypeError):
+        return count()
+    return {(saga, version): number for saga, version, number in rows}
