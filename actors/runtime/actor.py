@@ -29,7 +29,7 @@ from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Quarantine
-from raytx.actors.runtime.query_server import QueryServer, refuse_all
+from raytx.actors.runtime.query_server import QueryServer, SnapshotAt, refuse_all
 from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
 from raytx.actors.runtime.store import Retention, Store
@@ -230,7 +230,8 @@ class ServiceActor(Actor):
             message = f"service {name!r} waits for the transaction log: {error.message}"
             return refuse_all(batch.queries, ErrorCode.NOT_READY, message)
         view = partial(View, name, self._operations, self._store, position, undo=undo)
-        return await server.answer(batch.queries, lambda: view(locks=self._runner.locks))
+        snapshot = SnapshotAt(position, lambda: view(locks=self._runner.locks))
+        return await server.answer(batch.queries, snapshot)
 
     async def status(self) -> bytes:
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.

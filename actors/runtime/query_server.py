@@ -6,13 +6,15 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
+from typing import NamedTuple
 
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.views import View
-from raytx.orchestrator.core.messages import QueryReply, QueryRequest
+from raytx.orchestrator.core.messages import Position, QueryReply, QueryRequest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
 from raytx.orchestrator.storage.writer_thread import Writer
@@ -26,21 +28,48 @@ RETRY_AFTER_MS = 100
 QUERY_S_MAX = 1.0
 # After this time, a batch that waits goes before the next query
 TURN_S = 0.005
+# A snapshot has more queries and needs longer turns to finish beside writes
+SNAPSHOT_TURNS = 4
+# One call answers at most this many queries of a snapshot, for about this long. The client asks for
+# the rest again, so that a snapshot neither fills the queue nor outlasts its call.
+PART_QUERIES_MAX = 1_000
+PART_S_MAX = 1.0
+# How long the view is kept for the next part
+VIEW_KEPT_S = 10.0
+
+_FULL = (ErrorCode.NOT_READY, "the answer is full")
+
+
+class SnapshotAt(NamedTuple):
+    """The position of a snapshot, and a function that makes its view in the writer."""
+
+    position: Position
+    make_view: Callable[[], View]
 
 
 @dataclass(slots=True)
 class _Call:
-    """The queries of one call, and the replies that are ready; a snapshot has `make_view`."""
+    """The queries of one call, and the replies that are ready."""
 
     queries: Sequence[QueryRequest]
-    make_view: Callable[[], View] | None
+    snapshot: SnapshotAt | None
     done: asyncio.Future[None]
+    # On the loop's clock: from then on, the replies so far are enough
+    until_s: float = inf
+    view: View | None = None
+    # Why there is no view
+    refusal: tuple[str, str] | None = None
     replies: list[QueryReply] = field(default_factory=list)
     bytes: int = 0
 
+    def is_answered(self, now_s: float) -> bool:
+        count = len(self.replies)
+        is_overdue = count > 0 and now_s >= self.until_s
+        return count == len(self.queries) or is_overdue or self.refusal is not None
+
 
 class QueryServer:
-    """Runs queries in jobs of the store's writer; all that wait run in one job."""
+    """Runs queries in jobs of the store's writer; the calls that wait take turns."""
 
     def __init__(
         self,
@@ -53,27 +82,51 @@ class QueryServer:
         self._service, self._queries = service, queries
         self._store, self._writer, self._quarantine = store, writer, quarantine
         self._calls: deque[_Call] = deque()
+        # By history and sequence, the views of snapshots that have more parts, and their timers
+        self._kept: dict[tuple[str, int], tuple[View, asyncio.TimerHandle]] = {}
         self._waiting = 0
         self._running = False
         self._limit = TimeLimit(QUERY_S_MAX)
         self._timer: asyncio.TimerHandle | None = None
 
     async def answer(
-        self, queries: Sequence[QueryRequest], make_view: Callable[[], View] | None = None
+        self, queries: Sequence[QueryRequest], snapshot: SnapshotAt | None = None
     ) -> list[QueryReply]:
-        """Answer from the committed state, or from a view, which is made in the writer."""
-        if self._waiting + len(queries) > WAITING_MAX:
+        """Answer from the committed state, or from the view of a snapshot."""
+        loop = asyncio.get_running_loop()
+        if snapshot is None:
+            return await self._queue(_Call(queries, None, loop.create_future()))
+        key = (snapshot.position.history, snapshot.position.sequence)
+        part, until_s = queries[:PART_QUERIES_MAX], loop.time() + PART_S_MAX
+        call = _Call(part, snapshot, loop.create_future(), until_s)
+        if key in self._kept:
+            call.view = self._kept[key][0]
+        replies = await self._queue(call)
+        if call.refusal is not None:
+            self._drop_view(key)
+            return refuse_all(queries, *call.refusal)
+        replies += refuse_all(queries[len(replies) :], *_FULL)
+        if call.view is not None and replies and replies[-1].code == ErrorCode.NOT_READY:
+            self._drop_view(key)
+            self._kept[key] = call.view, loop.call_later(VIEW_KEPT_S, self._drop_view, key)
+        return replies
+
+    def _drop_view(self, key: tuple[str, int]) -> None:
+        if kept := self._kept.pop(key, None):
+            kept[1].cancel()
+
+    async def _queue(self, call: _Call) -> list[QueryReply]:
+        if self._waiting + len(call.queries) > WAITING_MAX:
             message = f"{self._waiting} queries wait for service {self._service!r}"
-            return refuse_all(queries, ErrorCode.OVERLOADED, message, RETRY_AFTER_MS)
-        call = _Call(queries, make_view, asyncio.get_running_loop().create_future())
-        self._waiting += len(queries)
+            return refuse_all(call.queries, ErrorCode.OVERLOADED, message, RETRY_AFTER_MS)
+        self._waiting += len(call.queries)
         self._calls.append(call)
         if not self._running:
             self._start_job()
         try:
             await call.done
         finally:
-            self._waiting -= len(queries)
+            self._waiting -= len(call.queries)
         return call.replies
 
     def _start_job(self) -> None:
@@ -89,73 +142,76 @@ class QueryServer:
             after_s, lambda: self._limit_time(self._limit.check())
         )
 
-    def _run(self, calls: Sequence[_Call]) -> None:
+    def _run(self, calls: Sequence[_Call]) -> int:
+        """Answer queries for one turn, and return how many calls have had a part in it."""
         self._store.tables.confirm()
-        until_s = time.perf_counter() + TURN_S
-        for call in calls:
-            if call.make_view is None:
-                self._answer_call(call, self._committed(), until_s)
+        began_s = time.perf_counter()
+        for count, call in enumerate(calls, 1):
+            if call.snapshot is None:
+                self._answer_call(call, self._committed(), began_s + TURN_S)
             else:
-                self._answer_snapshot(call, call.make_view)
-            if time.perf_counter() >= until_s:
-                return
+                self._answer_snapshot(call, call.snapshot, began_s + SNAPSHOT_TURNS * TURN_S)
+            if time.perf_counter() >= began_s + TURN_S:
+                return count
+        return len(calls)
 
-    def _answer_snapshot(self, call: _Call, make_view: Callable[[], View]) -> None:
-        """A view does not outlive a batch, so its queries keep the writer longer than others."""
-        until_s = time.perf_counter() + QUERY_S_MAX
+    def _answer_snapshot(self, call: _Call, snapshot: SnapshotAt, until_s: float) -> None:
         try:
-            state = self._state_of(make_view())
+            call.view = call.view or self._finished(snapshot.make_view())
+            state = call.view.state()
         except DefiniteError as error:
             if error.code == ErrorCode.STORE_REFUSED:
                 raise
-            call.replies = refuse_all(call.queries, error.code, error.message)
+            call.refusal = (error.code, error.message)
         else:
             self._answer_call(call, state, until_s)
 
-    def _state_of(self, view: View) -> State:
+    def _finished(self, view: View) -> View:
         """Run a view's handlers before any query, which is not to blame if they hang or crash."""
-        state = self._limit.run(partial(view.state, self._quarantine))
+        finished = self._limit.run(partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler
             self._quarantine.clear_marks([Lane.BATCHES])
             self._quarantine.acquit(view.finished)
-        if state is None:
+        if finished is None:
             raise DefiniteError(
                 ErrorCode.OVERLOADED,
                 f"service {self._service!r} took too long to commit or roll back its "
                 f"{len(view.holds)} open steps for a snapshot: try again later, or use a plain "
                 "query",
             )
-        return state
+        return view
 
-    def _answer_call(self, call: _Call, state: State, until_s: float) -> None:
+    def _answer_call(self, call: _Call, state: QueryState, until_s: float) -> None:
         for query in call.queries[len(call.replies) :]:
             reply = self._reply(query, state, is_full=call.bytes >= BATCH_BYTES_MAX)
             call.bytes += len(reply.answer)
             call.replies.append(reply)
             if time.perf_counter() >= until_s:
-                return
+                break
+        state.end()
 
-    def _committed(self) -> State:
+    def _committed(self) -> QueryState:
         store = self._store
         return QueryState(store.value_for_query, store.sorted_keys, store.scan_for_query)
 
-    def _finish_job(self, _: None) -> None:
+    def _finish_job(self, served: int) -> None:
         self._running = False
         if self._timer is not None:
             self._timer.cancel()
-        left = [call for call in self._calls if len(call.replies) < len(call.queries)]
+        now_s = asyncio.get_running_loop().time()
+        self._calls.rotate(-served)
         for call in self._calls:
-            if len(call.replies) == len(call.queries) and not call.done.done():
+            if call.is_answered(now_s) and not call.done.done():
                 call.done.set_result(None)
         # Nobody waits for a call whose connection broke
-        self._calls = deque(call for call in left if not call.done.done())
+        self._calls = deque(call for call in self._calls if not call.done.done())
         if self._calls:
             self._start_job()
 
     def _reply(self, query: QueryRequest, state: State, *, is_full: bool) -> QueryReply:
         if is_full:
-            return QueryReply(query.number, code=ErrorCode.NOT_READY, message="the answer is full")
+            return QueryReply(query.number, b"", *_FULL)
         if self._quarantine is None:
             return self._ask_in_time(query, state)
         mark = mark_of_query(query)

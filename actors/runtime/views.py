@@ -7,14 +7,15 @@ be behind, so the view commits the steps that are decided, and rolls back all ot
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
+from weakref import WeakSet
 
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.actors.runtime.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
 from raytx.actors.runtime.query import failed_read
-from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
+from raytx.actors.runtime.state import BatchState, OperationState, QueryState
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.messages import Command, CommandBatch, Committing, Kind, Position
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -43,6 +44,7 @@ class UndoLog:
     Attributes:
         history: of the log's database, to which all stamps belong.
         floor: the lowest position that it reaches back to.
+        views: those in use, which keep their state however long that takes.
         stamp: of the running batch: the highest log sequence that any shard had reported.
     """
 
@@ -51,9 +53,12 @@ class UndoLog:
         self.is_valid = True
         # Stamp and Unix ms of each batch; stamps never fall
         self._batches: deque[tuple[int, int, Before]] = deque()
+        self.views: WeakSet[View] = WeakSet()
 
     def add(self, before: Before, now_ms: int) -> None:
         """Note a batch before it is written; if it then fails, the entry changes no view."""
+        for view in self.views:
+            view.keep(before.values)
         if self.stamp > self.floor:
             self._batches.append((self.stamp, now_ms, before))
         while self._batches and abs(now_ms - self._batches[0][1]) > UNDO_MS:
@@ -135,9 +140,10 @@ class Stamps:
 
 
 class View:
-    """The state at one position, on a scratch copy; it is valid until the next batch.
+    """The state at one position, on a scratch copy that later batches do not change.
 
-    `finished` has the marks of the handlers that `state` has run under a quarantine.
+    Call `finish` before the next batch. `finished` has the marks of the handlers that it has run
+    under a quarantine.
 
     Raises:
         DefiniteError: E_EXPIRED, take a new position; E_OVERLOADED.
@@ -154,10 +160,8 @@ class View:
         undo: UndoLog | None,
     ) -> None:
         if undo is None or not undo.reaches(position):
-            raise DefiniteError(
-                ErrorCode.EXPIRED, f"service {service!r} no longer has the state at this position"
-            )
-        self._service, self._operations = service, operations
+            raise _expired(service)
+        self._service, self._operations, self._undo = service, operations, undo
         self._committing = {one.transaction: one for one in position.committing}
         before = undo.back_to(position)
         self._scratch = BatchState(
@@ -171,10 +175,22 @@ class View:
         self.finished: list[Mark] = []
         if locks is not None:
             self._apply_lock_rows(locks, before)
+        undo.views.add(self)
 
-    def state(self, quarantine: Quarantine | None) -> State:
-        """Finish the holds and return the state; raises `DefiniteError` if a handler cannot."""
+    def finish(self, quarantine: Quarantine | None) -> Self:
+        """Commit or roll back the holds; raises `DefiniteError` if a handler cannot."""
         self._finish_holds(quarantine)
+        return self
+
+    def keep(self, values: Writes) -> None:
+        """Keep the stored values that a batch is about to overwrite."""
+        for key, value in values.items():
+            self._scratch.writes.setdefault(key, value)
+
+    def state(self) -> QueryState:
+        """The state until the next batch; raises E_EXPIRED if the undo log has stopped."""
+        if not self._undo.is_valid:
+            raise _expired(self._service)
         return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
 
     def _open_holds(self, store: Store, before: Before) -> list[Row]:
@@ -240,3 +256,9 @@ class View:
             )
             raise failed_read(what, error) from None
         state.merge()
+
+
+def _expired(service: str) -> DefiniteError:
+    return DefiniteError(
+        ErrorCode.EXPIRED, f"service {service!r} no longer has the state at this position"
+    )

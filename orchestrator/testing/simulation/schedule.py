@@ -82,6 +82,7 @@ _SMALL_LIMITS = (
     (store, "NEW_IDS_MAX", 2),
     (views, "UNDO_MS", 20),
     (query_server, "TURN_S", 0),
+    (query_server, "PART_QUERIES_MAX", 2),
 )
 
 
