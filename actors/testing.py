@@ -17,7 +17,7 @@ from raytx.actors.runtime.state import BatchState, OperationState, QueryState, S
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Kind
-from raytx.orchestrator.core.saga import decode_plain, describe, encode_plain
+from raytx.orchestrator.core.saga import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, invalid_input
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
 from raytx.orchestrator.runtime.participant import (
@@ -27,6 +27,8 @@ from raytx.orchestrator.runtime.participant import (
     refuse_own_tables,
 )
 from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.values.codec import Codec, encode_request
+from raytx.orchestrator.values.notes import decode_with_types
 
 # The message of an operation that is run, by the state that it leads to
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
@@ -61,7 +63,7 @@ class ServiceBench:
         self.service = service
         self.state = PlainState()
         self.rows: dict[tuple[str, str], LedgerRow] = {}
-        self._encoded_results: dict[tuple[str, str], bytes] = {}
+        self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._locks = LockTable()
         # The writes of the latest handler
         self._scratch = OperationState(self.state.layer())
@@ -123,7 +125,7 @@ class ServiceBench:
             TypeError: the query writes, or returns something else than its annotation says.
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
-        return query.ask(self.state.read_only(), query.read_request(encode_plain(request)))[0]
+        return query.ask(self.state.read_only(), query.read_request(_encoded(request)))[0]
 
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over state and ledger."""
@@ -139,7 +141,7 @@ class ServiceBench:
         if (transaction, name) in self.rows:
             raise KeyError(f"{name} of {transaction} has a ledger row already")
         operation = self.service.bound[name]
-        payload = encode_plain(request)
+        payload = _encoded(request, operation.request_codec)
         model = _read_request(operation, payload)
         command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
         if operation.locks:
@@ -195,14 +197,14 @@ class ServiceBench:
 
     def _add_row(self, command: Command, state: str, result: Any, encoded: bytes) -> None:
         transaction, name, refused = command.transaction, command.step, isinstance(result, Refused)
-        self._encoded_results[transaction, name] = encoded
+        self._payloads[transaction, name] = command.request, encoded
         self.rows[transaction, name] = LedgerRow(
             transaction,
             name,
             name,
             "REFUSED" if refused else state,
             decode_plain(command.request),
-            decode_plain(encoded),
+            decode_with_types(encoded),
             result.code if refused else "",
             result.message if refused else "",
             attempts=1,
@@ -220,8 +222,8 @@ class ServiceBench:
         operation = self.service.bound[name]
         kind = Kind.COMMIT if state == "COMMITTED" else Kind.ROLLBACK
         command = Command(transaction, name, kind, 1, 1, name)
-        request = operation.read_stored_request(encode_plain(row.request))
-        result = operation.read_result(self._encoded_results[transaction, name])
+        sent, returned = self._payloads[transaction, name]
+        request, result = operation.read_stored_request(sent), operation.read_result(returned)
         if operation.is_async:
             refused: Refused | None = run_on_app_loop(
                 operation.call_external(command, request, result)
@@ -271,6 +273,13 @@ class PlainState(OperationState):
         if self._index is None:
             self._index = []
         return self._stored_nothing.layered(self._writes, self._index)
+
+
+def _encoded(request: Any, *targets: Codec) -> bytes:
+    try:
+        return encode_request(request, targets)
+    except ValueError as error:
+        raise invalid_input(f"the request cannot be sent: {error}") from None
 
 
 def _encode_result(operation: Operation, result: Any) -> bytes:
@@ -330,7 +339,7 @@ class SqlServiceBench(ServiceBench):
     def query(self, name: str, request: Any) -> Any:
         """See `ServiceBench`; a query that writes raises psycopg's error."""
         query = find_query(self.service.bound_queries, self.service.name, name)
-        return self._read(query.ask, query.read_request(encode_plain(request)))[0]
+        return self._read(query.ask, query.read_request(_encoded(request)))[0]
 
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over its tables and the ledger."""

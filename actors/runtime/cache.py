@@ -8,6 +8,8 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from raytx.orchestrator.values.notes import without_notes
+
 K = TypeVar("K")
 V = TypeVar("V")
 _NOTHING: Final[Any] = object()
@@ -176,7 +178,7 @@ def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
 
 def _decoded(request: bytes) -> Any:
     try:
-        return msgspec.msgpack.decode(request)
+        return msgspec.msgpack.decode(without_notes(request))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         # Its handler is not called
         return None

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
 from itertools import islice
 from secrets import token_hex
-from typing import Any, Optional, Protocol, Union
+from typing import Any, Optional, Protocol
 
 from pydantic import BaseModel
 
@@ -30,14 +30,8 @@ from raytx.orchestrator.limits import (
     escape_control_characters,
     has_control_characters,
 )
-from raytx.orchestrator.values.codec import (
-    ModelCodec,
-    codec_of,
-    decode_plain,
-    encode_plain,
-    encoded_reader,
-    stored_reader,
-)
+from raytx.orchestrator.values.annotations import is_union, signature_of, without_aliases
+from raytx.orchestrator.values.codec import Codec, codec_of
 
 # Of a service or operation
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
@@ -88,6 +82,8 @@ class Refused(NoResult):
             raise ValueError(
                 f"a refusal's code is a plain word of 1 to {CODE_CHARS_MAX} characters"
             )
+        # An enum's member prints its name, and not its text
+        object.__setattr__(self, "code", str.__str__(self.code))
         object.__setattr__(self, "message", clipped(escape_control_characters(self.message)))
 
 
@@ -171,14 +167,12 @@ class Operation:
     locks: bool = False
     # If so, a commit may get the request object of its prepare
     request_is_frozen: bool = field(init=False)
-    _read_stored: Callable[[Any], BaseModel] = field(init=False, repr=False)
-    _read_request: Callable[[Any], BaseModel] = field(init=False, repr=False)
-    _result_codec: ModelCodec = field(init=False, repr=False)
+    request_codec: Codec = field(init=False, repr=False)
+    _result_codec: Codec = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "request_is_frozen", bool(self.request.model_config.get("frozen")))
-        object.__setattr__(self, "_read_stored", stored_reader(self.request))
-        object.__setattr__(self, "_read_request", encoded_reader(self.request))
+        object.__setattr__(self, "request_codec", codec_of(self.request))
         object.__setattr__(self, "_result_codec", codec_of(self.result))
 
     def parts(self) -> dict[str, Any]:
@@ -237,18 +231,21 @@ class Operation:
 
     def read_request(self, payload: bytes) -> BaseModel:
         """Decode a request; raises `ValidationError` if it does not fit the model."""
-        return self._read_request(decode_plain(payload))
+        request: BaseModel = self.request_codec.decode(payload, is_new=True)
+        return request
 
     def read_stored_request(self, payload: bytes) -> BaseModel:
         """Decode a request that was accepted before.
 
         Fields that had to be in the future then may be in the past now.
         """
-        return self._read_stored(decode_plain(payload))
+        request: BaseModel = self.request_codec.decode(payload)
+        return request
 
     def read_result(self, payload: bytes) -> BaseModel:
         """Decode the result of a prepare, for its commit or rollback."""
-        return self._result_codec.read(decode_plain(payload))
+        result: BaseModel = self._result_codec.decode(payload)
+        return result
 
     def encode_result(self, result: Any) -> tuple[bytes, BaseModel | None]:
         """Encode a result; that of a prepare is also decoded, since commit and rollback need it.
@@ -264,7 +261,9 @@ class Operation:
             raise TypeError(
                 f"{self.name} returned a {type(result).__name__}, not a {self.result.__name__}"
             )
-        return self._result_codec.encode(result) if self.prepares else (encode_plain(result), None)
+        if self.prepares:
+            return self._result_codec.encode(result, shows_types=True)
+        return self._result_codec.encode_shown(result), None
 
 
 def operation_names(cls: type) -> dict[str, str]:
@@ -378,9 +377,11 @@ def models_of(
 def _annotations(cls: type, method: str) -> tuple[list[Any], Any]:
     """Resolve the annotations of a method's arguments after self, and of its return value."""
     function = inspect.getattr_static(cls, method)
-    names = list(inspect.signature(function).parameters)[1:]
+    names = list(signature_of(function).parameters)[1:]
     try:
-        hints = typing.get_type_hints(function)
+        hints = {
+            name: without_aliases(one) for name, one in typing.get_type_hints(function).items()
+        }
     except (NameError, TypeError, AttributeError) as error:
         raise definition_error(
             cls,
@@ -408,8 +409,7 @@ def _check_finisher(
 
 
 def _members(annotation: Any) -> tuple[Any, ...]:
-    is_union = typing.get_origin(annotation) in (Union, types.UnionType)
-    return typing.get_args(annotation) if is_union else (annotation,)
+    return typing.get_args(annotation) if is_union(annotation) else (annotation,)
 
 
 def _expect_model(cls: type, method: str, what: str, annotation: Any) -> type[BaseModel]:
@@ -563,7 +563,7 @@ def check_state_method(cls: type, method: str) -> None:
             raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")
         if inspect.isgeneratorfunction(one):
             raise definition_error(cls, method, _HAS_YIELD)
-    given = len(inspect.signature(function).parameters) - 1
+    given = len(signature_of(function).parameters) - 1
     if given != _STATE_AND_REQUEST:
         raise definition_error(
             cls, method, f"takes {given} arguments after self, must take 2: {right}"
@@ -592,12 +592,13 @@ def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any])
 
 def _first_argument(function: Any) -> inspect.Parameter | None:
     """The first argument after self."""
-    return next(islice(inspect.signature(function).parameters.values(), 1, None), None)
+    return next(islice(signature_of(function).parameters.values(), 1, None), None)
 
 
 def _is_call(argument: inspect.Parameter) -> bool:
     """Whether an argument is annotated with `Call`; the name `call` alone may mean the state."""
     hint = argument.annotation
+    hint = getattr(hint, "__forward_arg__", hint)
     hint = hint if isinstance(hint, str) else getattr(hint, "__name__", "")
     return bool(hint.rpartition(".")[2] == "Call")
 
@@ -622,7 +623,7 @@ def _check_synchronous(cls: type, method: str, name: str, functions: list[Any]) 
 
 
 def _check_arguments(cls: type, method: str, name: str, function: Any, arguments: int) -> None:
-    given: Mapping[str, inspect.Parameter] = inspect.signature(function).parameters
+    given: Mapping[str, inspect.Parameter] = signature_of(function).parameters
     names = list(given)[1:]
     if len(names) != arguments:
         advice = _suggest_rename(cls, f"ask_{name}") if len(names) == arguments + 1 else ""
@@ -639,7 +640,7 @@ def _check_arguments(cls: type, method: str, name: str, function: Any, arguments
             )
     # A decorator with `functools.wraps` shows the signature of what it wraps, not its own
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*[None] * (arguments + 1))
+        signature_of(function, follow_wrapped=False).bind(*[None] * (arguments + 1))
     except TypeError as error:
         raise definition_error(
             cls, method, f"has a decorator that does not take its arguments: {error}"

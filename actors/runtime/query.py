@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -14,7 +14,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
-from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, encoded_reader
+from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
 
 
@@ -30,7 +31,7 @@ class Query:
     def read_request(self, payload: bytes) -> BaseModel:
         """Decode a request; raises E_INVALID_INPUT, naming the field."""
         try:
-            return encoded_reader(self.request)(decode_plain(payload))
+            return cast("BaseModel", codec_of(self.request).decode(payload, is_new=True))
         except ValidationError as error:
             problem = describe(error)
         except RecursionError:
@@ -55,7 +56,7 @@ class Query:
                 f"query_{self.name} returned a {type(answer).__name__}, "
                 f"not a {self.answer.__name__}{location_of(self.run)}"
             )
-        encoded = encode_plain(answer)
+        encoded = codec_of(self.answer).encode_shown(answer)
         if len(encoded) > RESULT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,

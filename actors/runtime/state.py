@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from enum import Enum
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, NoReturn, Protocol
@@ -58,9 +59,9 @@ class State(MutableMapping[str, Any]):
         Raises:
             TypeError, ValueError: an argument is invalid; the message names it.
         """
-        _check_bound("prefix", prefix)
+        prefix = _checked_bound("prefix", prefix)
         if after is not None:
-            _check_bound("after", after)
+            after = _checked_bound("after", after)
         if limit is not None and (type(limit) is not int or limit < 0):
             raise ValueError(f"state.scan: limit must be a whole number, at least 0; got {limit!r}")
         most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
@@ -76,11 +77,12 @@ class State(MutableMapping[str, Any]):
         return iter([(key, self[key]) for key in _in_range(sorted(self), prefix, after)])
 
 
-def _check_bound(name: str, text: object) -> None:
+def _checked_bound(name: str, text: object) -> str:
     if not isinstance(text, str):
         raise TypeError(f"state.scan: {name} must be text; got {text!r}: write str({name})")
     if not (text.isascii() or is_encodable(text)):
         raise ValueError(f"state.scan: {name} has half of a character: remove it")
+    return str.__str__(text)
 
 
 def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Scan:
@@ -98,14 +100,15 @@ def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Sc
     return scan
 
 
-def check_key(key: object) -> None:
-    """Reject a key that is not text: a database would find "42" for 42, but a cache would not."""
+def checked_key(key: object) -> str:
+    """Return a key as plain text, which for a `(str, Enum)` member is its value.
+
+    Any other key is rejected: a database would find "42" for 42, but a cache would not.
+    """
     if not isinstance(key, str):
-        raise _not_text(key)
-
-
-def _not_text(key: object) -> TypeError:
-    return TypeError(f"a key of the state must be text; got {key!r}: write str(key)")
+        remedy = "key.value" if isinstance(key, Enum) else "key"
+        raise TypeError(f"a key of the state must be text; got {key!r}: write str({remedy})")
+    return str.__str__(key)
 
 
 def encode_value(key: str, value: Any) -> bytes:
@@ -244,7 +247,7 @@ class QueryState(State):
         self.__class__ = _EndedQueryState
 
     def __getitem__(self, key: str) -> Any:
-        check_key(key)
+        key = checked_key(key)
         value = self._stored.stored(key)
         if value is None:
             raise KeyError(key)
@@ -301,7 +304,7 @@ class OperationState(State):
     def get(self, key: str, default: Any = None) -> Any:
         # Like `_read`, without a call: handlers use this most
         if type(key) is not str:
-            check_key(key)
+            key = checked_key(key)
         value = self._writes.get(key, _UNREAD)
         if value is _UNREAD:
             value = self._written.get(key, _UNREAD)
@@ -314,7 +317,7 @@ class OperationState(State):
 
     def __setitem__(self, key: str, value: Any) -> None:
         if type(key) is not str:
-            raise _not_text(key)
+            key = checked_key(key)
         if not (key.isascii() or is_encodable(key)):
             raise ValueError(f"state[{key!r}]: the key has half of a character: remove it")
         if len(key) > self._batch.key_length_max:
@@ -367,7 +370,7 @@ class OperationState(State):
 
     def _read(self, key: Any) -> bytes | None:
         if type(key) is not str:
-            check_key(key)
+            key = checked_key(key)
         value = self._writes.get(key, _UNREAD)
         if value is _UNREAD:
             value = self._written.get(key, _UNREAD)

@@ -13,10 +13,18 @@ from raytx.actors.runtime.locks import EXCLUSIVE, INSERT, SHARED
 from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import lock_of, row_of, value_crc
 from raytx.orchestrator.core.saga import decode_plain
-from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep, ServiceAudit, StepState
+from raytx.orchestrator.runtime.participant import (
+    LedgerRow,
+    LockedStep,
+    Payloads,
+    ServiceAudit,
+    StepState,
+)
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, StoreError
+from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.value_types import has_notes
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
 _MODE_NAMES = {SHARED: "shared", INSERT: "insert", EXCLUSIVE: "exclusive"}
@@ -203,12 +211,15 @@ def _plain_row(row: Row) -> LedgerRow:
         row.attempts,
         row.prepared_ms,
         row.finished_ms,
+        Payloads(row.request, row.result)
+        if has_notes(row.request) or has_notes(row.result)
+        else None,
     )
 
 
 def _decode_if_valid(payload: bytes) -> Any:
     """Decode plain data; a request that was refused because it is not msgpack stays as bytes."""
     try:
-        return decode_plain(payload)
+        return decode_with_types(payload)
     except msgspec.DecodeError:
         return payload

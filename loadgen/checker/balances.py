@@ -23,6 +23,7 @@ from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITE
 from raytx.orchestrator.core.records import Begun, Decision
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.sqlite.database import scratch_database
+from raytx.orchestrator.values.notes import without_notes
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
 BANKS: Final = ("north_bank", "south_bank")
@@ -248,7 +249,9 @@ class Expected:
     def _input(self, begun: Begun) -> _Input | None:
         if begun.saga not in self._sagas:
             return None
-        data: _Input = msgspec.msgpack.decode(begun.input, type=self._sagas[begun.saga])
+        data: _Input = msgspec.msgpack.decode(
+            without_notes(begun.input), type=self._sagas[begun.saga]
+        )
         # Since the sagas' second version, a line may be a discount or a fee instead of goods
         if isinstance(data, _Order) and begun.version > 1:
             data.lines = [

@@ -212,12 +212,18 @@ class _Replay:
 
 
 def _run(operation: Operation, state: State, row: LedgerRow, *, last: bool) -> bool:
-    request = stored_reader(operation.request)(row.request)
+    if row.payloads is None:
+        request = stored_reader(operation.request)(row.request)
+    else:
+        request = operation.read_stored_request(row.payloads.request)
     if not last:
         return not isinstance(operation.run(state, request), Refused | NotYet)
     finish = operation.commit if row.state == "COMMITTED" else operation.rollback
     assert finish is not None
-    finish(state, request, stored_reader(operation.result)(row.result))
+    if row.payloads is None:
+        finish(state, request, stored_reader(operation.result)(row.result))
+    else:
+        finish(state, request, operation.read_result(row.payloads.result))
     return True
 
 

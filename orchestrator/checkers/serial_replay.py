@@ -35,7 +35,7 @@ from raytx.orchestrator.core.records import (
     StepAnswer,
     Woken,
 )
-from raytx.orchestrator.core.saga import Context, Saga, decode_plain, encode_plain
+from raytx.orchestrator.core.saga import Context, Saga, decode_plain
 from raytx.orchestrator.core.tx import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -43,6 +43,8 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.user_code import describe_failure, fresh_context
+from raytx.orchestrator.values.codec import encode_data
+from raytx.orchestrator.values.plain import to_plain
 
 # Orders of a transaction's parallel steps at one service that are tried
 ORDERS_MAX: Final = 200
@@ -293,7 +295,7 @@ class _Replay:
         query = self._queries[asked.service][asked.query]
         state = QueryState(stored.value, stored.keys, stored.scan)
         try:
-            answer = decode_plain(query.reply(state, encode_plain(asked.request)))
+            answer = decode_plain(query.reply(state, encode_data(asked.request)))
         except DefiniteError as error:
             return asked._replace(answer=None, code=error.code)
         return asked._replace(answer=answer, code="")
@@ -373,7 +375,7 @@ class _Attempt:
                 if not answer.code:
                     results[step.name] = decode_plain(answer.result)
             elif (row := self._logged.rows.get(step.name)) and row.result is not None:
-                results[step.name] = row.result
+                results[step.name] = to_plain(row.result)
         blocked = [step for step in waiting if step.service in self._states]
         if not self._commits:
             blocked = [step for step in blocked if step.name == self._decided.step]
@@ -462,7 +464,9 @@ class _Attempt:
         recorded, row = self._recorded.get(call.step), self._logged.rows.get(call.step)
         pairs = [("result", decode_plain(recorded.result), answer.result)] if recorded else []
         if row is not None and row.request is not None:
-            pairs += [("request", row.request, call.request), ("result", row.result, answer.result)]
+            # A row may show a result with its types
+            result = to_plain(row.result)
+            pairs += [("request", row.request, call.request), ("result", result, answer.result)]
         for what, actual, due in pairs:
             if not _same(actual, decode_plain(due)):
                 raise _EndError(

@@ -49,21 +49,19 @@ def query(
             found = client.snapshot(queries, timeout_s=timeout).answer()
             shown = json_forms.json_snapshot(app, queries, found, redacted=True)
         else:
-            answer = client.query(*queries[f"{service}.{name}"], timeout_s=timeout).answer()
-            shown = json_forms.json_answer(app, service, name, answer, redacted=True)
+            handle = client.query(*queries[f"{service}.{name}"], timeout_s=timeout)
+            handle.answer()
+            shown = json_forms.json_answer(app, service, name, handle, redacted=True)
     print_result(shown, json.dumps(shown, indent=2, ensure_ascii=False), as_json=as_json)
     if is_snapshot and shown["refused"]:
         raise typer.Exit(EXIT_BAD)
 
 
-def parse_object(text: str, argument: str, example: str) -> dict[str, Any]:
+def parse_json(text: str, argument: str) -> Any:
     try:
-        found = read_document(text.encode(errors="surrogateescape"))
+        return read_document(text.encode(errors="surrogateescape"))
     except DefiniteError as error:
         raise DefiniteError(error.code, f"{argument}: {error.message}") from None
-    if not isinstance(found, dict):
-        raise invalid_input(f"{argument}: write an object, such as '{example}'")
-    return found
 
 
 def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
@@ -73,7 +71,7 @@ def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
         service, name, *words = words
         request: Any = {}
         if words and not (len(words) > 1 and NAME.fullmatch(words[0])):
-            request = parse_object(words.pop(0), "JSON", '{"account": "13047"}')
+            request = parse_json(words.pop(0), "JSON")
         if len(words) == 1:
             raise invalid_input(f"NAME: the query for service {words[0]!r} is missing")
         counts[label := f"{service}.{name}"] += 1

@@ -16,7 +16,7 @@ from raytx.orchestrator.cli.options import (
     open_client,
 )
 from raytx.orchestrator.cli.output import print_result
-from raytx.orchestrator.cli.query import parse_object
+from raytx.orchestrator.cli.query import parse_json
 from raytx.orchestrator.client.json_forms import event_models, exact_event
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.storage.place import Place
@@ -44,7 +44,7 @@ def signal(
 
     Example: raytx signal order-17 approval '{"approved": true}'
     """
-    document = parse_object(body, "BODY", '{"approved": true}')
+    document = parse_json(body, "BODY")
 
     with open_client(data) as client:
         stored = _find(client.deployment.place, transaction)

@@ -29,7 +29,7 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.core.saga import INPUT_BYTES_MAX, NAME, Saga, encode_plain, in_ms
+from raytx.orchestrator.core.saga import INPUT_BYTES_MAX, NAME, Saga, in_ms
 from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.core.trace_context import parse, problem_of
 from raytx.orchestrator.core.tx import Event, check_item
@@ -48,6 +48,8 @@ from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
 from raytx.orchestrator.transaction_log.names import unknown_name
+from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.values.codec import encode_data
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_DEFAULT = 30.0
@@ -569,9 +571,9 @@ def _encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
 def _encoded(what: str, data: Any, bytes_max: int) -> bytes:
     """Encode data that only its receiver validates."""
     try:
-        payload = encode_plain({} if data is None else as_python(data))
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise invalid_input(f"{what}: {type(error).__name__}: {error}") from None
+        payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
+    except ValueError as error:
+        raise invalid_input(f"{what}: {error}") from None
     _check_size(what, len(payload), bytes_max)
     return payload
 

@@ -26,7 +26,7 @@ from raytx.orchestrator.client.handle import (
     resolve,
     waiting_of,
 )
-from raytx.orchestrator.core.ids import fingerprint_of
+from raytx.orchestrator.core.ids import input_fingerprint
 from raytx.orchestrator.core.messages import (
     ActRequest,
     CancelRequest,
@@ -406,7 +406,7 @@ def _deliver(handle: Pending[Any], goal: _Goal, message: OutcomeMessage) -> None
 
 def _until_accepted(request: Request, number: int) -> LookupRequest:
     if isinstance(request, SubmitRequest):
-        fingerprint = fingerprint_of(request.saga, request.input)
+        fingerprint = input_fingerprint(request.saga, request.input)
         return LookupRequest(number, request.key, "", fingerprint, Until.ACCEPTED)
     key = "" if isinstance(request, ActRequest) else request.key
     return LookupRequest(number, key, request.transaction, until=Until.ACCEPTED)

@@ -7,13 +7,13 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Any, Generic, Protocol, Self
 
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import ValidationError
 from typing_extensions import TypeVar
 
 from raytx.orchestrator.core.flow_progress import logged_answers
@@ -30,7 +30,9 @@ from raytx.orchestrator.errors import (
     RefusedForNowError,
 )
 from raytx.orchestrator.user_code import fresh_context
-from raytx.orchestrator.values.codec import describe, stored_reader
+from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.notes import decode_with_types
+from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
 
 T = TypeVar("T")
@@ -133,7 +135,7 @@ class Outcome(Generic[ValueT]):
                 f"({self.code}): check `outcome.committed` first"
             )
         try:
-            value: ValueT = _read_value(self.value_type, decode_plain(self.encoded_value))
+            value: ValueT = _read_value(self.value_type, self.encoded_value)
         except ValidationError as error:
             raise MissingResultsError(
                 f"transaction {self.transaction} has committed, but its value does not fit this "
@@ -181,6 +183,8 @@ class Snapshot(dict[str, Any]):
     """
 
     position: int
+    # The answers as their services encoded them
+    _encoded: dict[str, bytes]
 
 
 class Pending(Generic[T]):
@@ -445,6 +449,23 @@ class QueryHandle(Pending[bytes]):
         return decode_plain((yield from self._arrive()))
 
 
+def encoded_answer(handle: QueryHandle) -> bytes:
+    """The answer of a handle that is done, as its service encoded it."""
+    return handle._get()  # noqa: SLF001 - a class of this module
+
+
+def snapshot_of(position: int, answers: Mapping[str, Any]) -> Snapshot:
+    """Make a snapshot of encoded answers and refusals, by the names of their queries."""
+    encoded = {label: one for label, one in answers.items() if isinstance(one, bytes)}
+    snapshot = Snapshot({**answers, **{label: decode_plain(one) for label, one in encoded.items()}})
+    snapshot.position, snapshot._encoded = position, encoded  # noqa: SLF001 - a class of this module
+    return snapshot
+
+
+def encoded_answers(snapshot: Snapshot) -> Mapping[str, bytes]:
+    return snapshot._encoded  # noqa: SLF001 - a class of this module
+
+
 # One lock for all handles: it is held for a few instructions only
 _LOCK = threading.Lock()
 os.register_at_fork(
@@ -452,12 +473,10 @@ os.register_at_fork(
 )
 
 
-def _read_value(annotation: Any, plain: Any) -> Any:
+def _read_value(annotation: Any, payload: bytes) -> Any:
     if annotation is Any:
-        return plain
-    is_model = isinstance(annotation, type) and issubclass(annotation, BaseModel)
-    read = stored_reader(annotation) if is_model else TypeAdapter(annotation).validate_python
-    return fresh_context().run(read, plain)
+        return decode_with_types(payload)
+    return fresh_context().run(codec_of(annotation).decode, payload)
 
 
 def _wake_on(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:

@@ -8,11 +8,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from pydantic import BaseModel, RootModel, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.query import Query
 from raytx.actors.service import Refused, Service
-from raytx.orchestrator.client.handle import Outcome, Snapshot, Waiting
+from raytx.orchestrator.client.handle import (
+    Outcome,
+    QueryHandle,
+    Snapshot,
+    Waiting,
+    encoded_answer,
+    encoded_answers,
+)
 from raytx.orchestrator.client.spelling import check_names, typo_in_event
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.records import LoggedStep, StoredTransaction
@@ -22,14 +29,7 @@ from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.user_code import fresh_context
-from raytx.orchestrator.values.codec import (
-    decode_plain,
-    describe,
-    encoded_reader,
-    is_plain_in_json,
-    stored_reader,
-    to_plain,
-)
+from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import (
     exact_input,
     has_exact_numbers,
@@ -37,7 +37,10 @@ from raytx.orchestrator.values.json_documents import (
     redacted_form,
     with_shortest_numbers,
 )
+from raytx.orchestrator.values.plain import decode_plain, encode_in_order
+from raytx.orchestrator.values.readers import describe, encoded_reader
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.schemas import is_plain_in_json
 
 # Service, query and request, by label
 Queries = Mapping[str, tuple[str, str, Any]]
@@ -57,15 +60,14 @@ def json_outcome(
     results: dict[str, Any] = {}
     for one in found.encoded:
         models = _result_models(app, sagas, one.step, steps.get(one.step))
-        results[one.step] = json_value(models, decode_plain(one.result), redacted=redacted)
+        results[one.step] = json_value(models, one.result, redacted=redacted)
     if isinstance(found, Waiting):
         since, until = (iso(round(time.timestamp() * 1000)) for time in (found.since, found.until))
         wait = {"event": found.event, "item": found.item, "since": since, "until": until}
         return {"transaction": found.transaction, "results": results, "waiting": wait}
     value = None
     if found.encoded_value:
-        plain = decode_plain(found.encoded_value)
-        value = json_value(_value_models(sagas), plain, redacted=redacted)
+        value = json_value(_value_models(sagas), found.encoded_value, redacted=redacted)
     return {name: getattr(found, name) for name in _COPIED} | {
         "status": found.status.value,
         "results": results if found.has_results else None,
@@ -87,9 +89,11 @@ def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
     )
 
 
-def json_answer(app: App, service: str, name: str, answer: Any, *, redacted: bool = False) -> Any:
-    known = query_of(app, service, name)
-    return json_value([known.answer] if known else [], answer, redacted=redacted)
+def json_answer(
+    app: App, service: str, name: str, handle: QueryHandle, *, redacted: bool = False
+) -> Any:
+    """Convert the answer of a handle that is done."""
+    return json_value(_answer_models(app, service, name), encoded_answer(handle), redacted=redacted)
 
 
 def json_snapshot(
@@ -101,23 +105,25 @@ def json_snapshot(
         if isinstance(one := found[label], Refused):
             refused[label] = {"code": one.code, "message": redact(one.message)}
         else:
-            answers[label] = json_answer(app, service, name, one, redacted=redacted)
+            models, payload = _answer_models(app, service, name), encoded_answers(found)[label]
+            answers[label] = json_value(models, payload, redacted=redacted)
     return {"position": found.position, "answers": answers, "refused": refused}
 
 
-def json_value(models: Iterable[type[BaseModel]], plain: Any, *, redacted: bool = False) -> Any:
-    """Convert plain data with the first of the models that reads it back unchanged.
+def json_value(models: Iterable[type[BaseModel]], payload: bytes, *, redacted: bool = False) -> Any:
+    """Convert an encoded value with the first of the models that reads it back unchanged.
 
     If none does, because the model was edited since, the data stays plain so that no field is lost.
     """
+    plain = decode_plain(payload)
     for model in models:
         if is_plain_in_json(model):
             break
         # The app's validators and serializers may raise anything
         with suppress(Exception):
-            value = stored_reader(model)(plain)
-            if to_plain(value) == plain:
-                return redacted_form(value) if redacted else json_form(value)
+            value = codec_of(model).decode(payload)
+            if _unordered(decode_plain(encode_in_order(value))) == _unordered(plain):
+                return redacted_form(value) if redacted else json_form(value, base64=True)
     return redact(plain) if redacted else plain
 
 
@@ -131,7 +137,9 @@ def exact_request(app: App, service: str, name: str, document: Any) -> Any:
     known = query_of(app, service, name)
     if known is None:
         return document
-    check_names(name, known.request, document)
+    _check_is_object(name, [known.request], document)
+    if isinstance(document, dict):
+        check_names(name, known.request, document)
     return _read_exactly(name, known.request, document)
 
 
@@ -151,14 +159,23 @@ def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> 
     if not models:
         # The shard reports the unknown event
         return with_shortest_numbers(document) or document
+    _check_is_object(f"event {name}", models, document)
     typos = [typo_in_event(model, document) for model in models]
     if all(typos):
         raise invalid_input(f"event {name}: {typos[0]}")
     return _read_exactly(f"event {name}", models[0], document)
 
 
+def _check_is_object(what: str, models: Iterable[type[BaseModel]], document: Any) -> None:
+    """Only a root model takes a list or a single value."""
+    is_root = any(model.__pydantic_root_model__ for model in models)
+    if not isinstance(document, dict) and not is_root:
+        raise invalid_input(f'{what}: it must be a JSON object: write {{"field": value}}')
+
+
 def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
-    if not has_exact_numbers(document):
+    # The client takes None for an empty object, so null is given to it as a model
+    if document is not None and not has_exact_numbers(document):
         return document
     read, run = encoded_reader(model), fresh_context().run
     try:
@@ -200,12 +217,19 @@ def _result_models(
     return list(dict.fromkeys(models))
 
 
+def _unordered(plain: Any) -> Any:
+    """Sort all lists, since some were sets, whose order may differ each time they are read."""
+    if isinstance(plain, dict):
+        return {key: _unordered(part) for key, part in plain.items()}
+    return sorted(map(_unordered, plain), key=repr) if isinstance(plain, list) else plain
+
+
+def _answer_models(app: App, service: str, name: str) -> list[type[BaseModel]]:
+    known = query_of(app, service, name)
+    return [known.answer] if known else []
+
+
 def _value_models(sagas: Iterable[Saga]) -> list[type[BaseModel]]:
     """A root model stands for any other return annotation, such as a list of models."""
-    kinds = (saga.value_type for saga in sagas if isinstance(saga, Flow))
-    root: Any = RootModel
-    return [
-        kind if isinstance(kind, type) and issubclass(kind, BaseModel) else root[kind]
-        for kind in kinds
-        if kind is not Any
-    ]
+    codecs = (saga.value_codec for saga in sagas if isinstance(saga, Flow))
+    return [codec.model for codec in codecs if codec is not None]

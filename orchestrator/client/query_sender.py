@@ -15,7 +15,7 @@ import msgspec
 
 from raytx.actors.runtime.operation import Refused
 from raytx.orchestrator.client.follow import RETRY_S_MAX, RETRY_S_MIN, backoff
-from raytx.orchestrator.client.handle import QueryHandle, Snapshot
+from raytx.orchestrator.client.handle import QueryHandle, Snapshot, snapshot_of
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
     Position,
@@ -37,7 +37,6 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import ActorPort
-from raytx.orchestrator.values.codec import decode_plain
 
 # Queries of one client without an answer
 WAITING_MAX = 10_000
@@ -198,11 +197,10 @@ class SnapshotReader:
         finally:
             for call in calls:
                 call.cancel()
-        snapshot = Snapshot(
-            (label, _in_snapshot(label, replies[number])) for number, label in enumerate(queries)
-        )
-        snapshot.position = position.sequence
-        return snapshot
+        answers = {
+            label: _in_snapshot(label, replies[number]) for number, label in enumerate(queries)
+        }
+        return snapshot_of(position.sequence, answers)
 
     async def _ask(
         self,
@@ -225,9 +223,9 @@ class SnapshotReader:
 
 
 def _in_snapshot(label: str, reply: QueryReply) -> Any:
-    """Return a query's answer or refusal; an error fails the whole snapshot."""
+    """Return a query's encoded answer or its refusal; an error fails the whole snapshot."""
     if not reply.code:
-        return decode_plain(reply.answer)
+        return reply.answer
     if reply.code not in CATALOGUE:
         return Refused(reply.code, reply.message)
     raise _error_of(reply, f"query {clipped(label, ECHO_CHARS_MAX)!r}: ")

@@ -4,6 +4,7 @@ A model whose fields are all scalars gets one input per field. Any other model i
 """
 
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -63,9 +64,12 @@ class Field(NamedTuple):
     # Whether an empty input means the empty string
     may_be_empty: bool
     is_required: bool
+    has_default: bool
 
     def read(self, text: str) -> dict[str, Any]:
-        """Return the field's entry in the body, or nothing if it was left empty."""
+        """Return the field's entry in the body, or nothing if it was left untouched or empty."""
+        if self.has_default and text == self.default:
+            return {}
         if not text.strip() and self.is_nullable:
             return {self.name: None}
         if not text.strip() and not self.may_be_empty:
@@ -241,17 +245,22 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
     is_free_text = kind == "text" and types == {"string"} and not form
     may_be_empty = is_free_text and not typed[0].get("minLength")
     is_nullable = len(typed) < len(options)
+    if choices and is_nullable and not is_required and "default" not in part:
+        # No choice means the default, which a factory makes, so None is a choice like the others
+        choices, is_nullable = choices | {"null": "None"}, False
     return Field(
         name=name,
         label=part.get("title") or name.replace("_", " ").title(),
         about=part.get("description", ""),
         kind=kind,
         choices=choices,
-        default="" if default is None or kind == "secret" else shown,
+        # A browser removes line breaks from an input
+        default="" if default is None or kind == "secret" else re.sub("[\r\n]+", " ", shown),
         placeholder=_EXAMPLES.get(form, ""),
         is_nullable=is_nullable and (is_required or kind != "secret"),
         may_be_empty=may_be_empty,
         is_required=is_required and not is_nullable,
+        has_default=not is_required,
     )
 
 
@@ -264,6 +273,11 @@ def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
         return [_skeleton(items, schema, levels - 1)] if items else []
     if option.get("type") == "object" or part is schema:
         properties = option.get("properties", {}) if levels else {}
-        return {name: _skeleton(one, schema, levels - 1) for name, one in properties.items()}
+        # An optional field keeps its default only if it is left out; a constant may select a model
+        return {
+            name: _skeleton(one, schema, levels - 1)
+            for name, one in properties.items()
+            if name in option.get("required", ()) or "const" in one
+        }
     values = [option["const"]] if "const" in option else option.get("enum")
     return values[0] if values else _EMPTY.get(option.get("type", ""))

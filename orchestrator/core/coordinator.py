@@ -40,7 +40,7 @@ from raytx.orchestrator.core.flow_control import (
 )
 from raytx.orchestrator.core.flow_progress import FlowProgress
 from raytx.orchestrator.core.flow_stages import FlowStages
-from raytx.orchestrator.core.ids import fingerprint_of, make_id, partition_of, partition_of_key
+from raytx.orchestrator.core.ids import input_fingerprint, make_id, partition_of, partition_of_key
 from raytx.orchestrator.core.messages import (
     ActRequest,
     Command,
@@ -454,7 +454,7 @@ class Coordinator:
     def _submit(self, caller: ReplyTo, request: SubmitRequest) -> None:
         running = self._open.by_key.get(request.key)
         if running is not None:
-            self._join(running, Subscriber(caller, fingerprint_of(request.saga, request.input)))
+            self._join(running, Subscriber(caller, input_fingerprint(request.saga, request.input)))
             return
         admitted = self._admit(caller, request)
         if isinstance(admitted, Transaction):
@@ -465,7 +465,7 @@ class Coordinator:
         else:
             # This may repeat a submit that was accepted before: the log knows, and the refusal is
             # the answer if it was not
-            subscriber = Subscriber(caller, fingerprint_of(request.saga, request.input))
+            subscriber = Subscriber(caller, input_fingerprint(request.saga, request.input))
             self._call.look_up(Lookup(subscriber, request.key, "", admitted))
 
     def _admit(self, caller: ReplyTo, request: SubmitRequest) -> Transaction | OutcomeMessage:
@@ -544,7 +544,7 @@ class Coordinator:
         begun = Begun(
             self._new_id(partition),
             request.key,
-            fingerprint_of(saga.name, request.input),
+            input_fingerprint(saga.name, request.input),
             saga.name,
             saga.version,
             request.input,

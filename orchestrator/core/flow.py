@@ -5,16 +5,19 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import SimpleNamespace
-from typing import Any, ClassVar, Generic, Literal, Protocol, get_type_hints
+from typing import Any, ClassVar, Generic, Literal, Protocol
 
-from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
+from pydantic import BaseModel, PydanticUserError, ValidationError
 from typing_extensions import TypeVar
 
 from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.core.tx import Event, Target, Tx
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.codec import codec_of, decode_plain, describe, encode_plain
+from raytx.orchestrator.values.annotations import resolved, signature_of
+from raytx.orchestrator.values.codec import Codec, codec_of
+from raytx.orchestrator.values.notes import decode_with_types
+from raytx.orchestrator.values.plain import encode_in_order
+from raytx.orchestrator.values.readers import describe
 
 InputT = TypeVar("InputT", bound=BaseModel, default=Any)
 ValueT = TypeVar("ValueT", default=Any)
@@ -61,14 +64,15 @@ class Flow(Saga, Generic[InputT, ValueT]):
     targets: Mapping[str, Target] = field(init=False, repr=False)
     by_event: Mapping[str, Event[Any]] = field(init=False, repr=False)
     value_type: Any = field(init=False, repr=False)
-    _read_value: Callable[[Any], Any] = field(init=False, repr=False)
+    # None without a return annotation: callers then get plain data
+    value_codec: Codec | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         Saga.__post_init__(self)
         self._check_run()
         self._set(targets=self._index_services(), by_event=self._index_events())
         self._set(value_type=self._return_annotation())
-        self._set(_read_value=self._value_reader())
+        self._set(value_codec=self._value_codec())
 
     def event_named(self, name: str) -> Event[Any]:
         """Return the flow's event of that name.
@@ -90,20 +94,23 @@ class Flow(Saga, Generic[InputT, ValueT]):
         Raises:
             ValueError: it cannot be stored, or does not fit the return annotation.
         """
-        if _is_model(self.value_type) and isinstance(value, self.value_type):
-            return codec_of(self.value_type).encode(value)[0]
         try:
-            payload = b"" if value is None else encode_plain(value)
-            self.read_value(payload)
+            if value is None:
+                self.read_value(b"")
+                return b""
+            return (self.value_codec.encode_returned if self.value_codec else encode_in_order)(
+                value
+            )
         except ValidationError as error:
             raise ValueError(f"it does not fit the return annotation: {describe(error)}") from None
         except (TypeError, OverflowError) as error:
             raise ValueError(f"it cannot be stored: {error}") from None
-        return payload
 
     def read_value(self, payload: bytes) -> ValueT:
         """Decode what the function returned; raises `ValidationError` if it no longer fits."""
-        value: ValueT = self._read_value(decode_plain(payload))
+        value: ValueT = (self.value_codec.decode if self.value_codec else decode_with_types)(
+            payload
+        )
         return value
 
     def _check_steps(self) -> None:
@@ -118,10 +125,10 @@ class Flow(Saga, Generic[InputT, ValueT]):
         if not inspect.iscoroutinefunction(self.run):
             raise self._error("run must be an `async def` function of tx and the input")
         try:
-            inspect.signature(self.run).bind(None, None)
+            signature_of(self.run).bind(None, None)
         except TypeError:
             raise self._error(
-                f"run must take tx and the input; it takes {inspect.signature(self.run)}"
+                f"run must take tx and the input; it takes {signature_of(self.run)}"
             ) from None
 
     def _index_services(self) -> dict[str, Target]:
@@ -134,7 +141,9 @@ class Flow(Saga, Generic[InputT, ValueT]):
             for name, operation in service.bound.items():
                 part = "prepare" if operation.prepares else "perform"
                 part = "transact" if service.is_serializable else part
-                target = Target(service.name, name, part, operation.read_result)
+                target = Target(
+                    service.name, name, part, operation.read_result, operation.request_codec
+                )
                 targets[f"{service.name}.{part}_{name}"] = target
                 targets[f"{service.name}.{name}"] = target
         return targets
@@ -151,24 +160,21 @@ class Flow(Saga, Generic[InputT, ValueT]):
 
     def _return_annotation(self) -> Any:
         """Only this annotation is resolved: the others may be imported for type checkers alone."""
-        annotation = inspect.signature(self.run).return_annotation
+        annotation = signature_of(self.run).return_annotation
         if annotation is inspect.Signature.empty:
             return Any
         function = inspect.unwrap(getattr(self.run, "func", self.run))
-        holder = SimpleNamespace(__annotations__={"return": annotation})
         try:
-            return get_type_hints(holder, function.__globals__, include_extras=True)["return"]
+            return resolved(annotation, function.__globals__, include_extras=True)
         except NameError as error:
             raise self._error(
                 f"the return annotation of run cannot be resolved ({error}): define or import it "
                 "at the top level of the module, above the Flow"
             ) from None
 
-    def _value_reader(self) -> Callable[[Any], Any]:
-        if _is_model(self.value_type):
-            return codec_of(self.value_type).read
+    def _value_codec(self) -> Codec | None:
         try:
-            return TypeAdapter(self.value_type).validate_python
+            return None if self.value_type is Any else codec_of(self.value_type)
         except PydanticUserError:
             raise self._error(
                 f"run must return a pydantic model, plain data or None; it is annotated with "
@@ -177,7 +183,3 @@ class Flow(Saga, Generic[InputT, ValueT]):
 
     def _error(self, message: str) -> DefiniteError:
         return DefiniteError(ErrorCode.SAGA_DEFINITION, f"flow {self.name!r}: {message}")
-
-
-def _is_model(annotation: Any) -> bool:
-    return isinstance(annotation, type) and issubclass(annotation, BaseModel)

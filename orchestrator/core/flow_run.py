@@ -56,6 +56,7 @@ from raytx.orchestrator.user_code import (
     location_of,
     traceback_end,
 )
+from raytx.orchestrator.values.plain import as_text, encode_unchecked
 
 _NOT_DETERMINISTIC = (
     "the flow asked for other locking steps when it ran again with the same results"
@@ -248,7 +249,8 @@ class FlowRun:
         """Run the function up to its next await; None if the log has the answer to that."""
         function, asked, stages = self._function, self._asked, self.stages
         assert function is not None
-        asked.is_running = True
+        asked.is_running, asked.is_replaying = True, self._is_replaying
+        asked.has_waited = self.has_slept
         asked.has_branch_contexts = (
             self._position == len(stages) or stages[self._position].has_branch_contexts
         )
@@ -348,7 +350,9 @@ class FlowRun:
         if number == len(self.stages):
             return Send(steps, self._new_stage(logged, None, wall_ms))
         stored = self.stages[number].steps
-        if [*map(_identity, logged)] != [*map(_identity, stored)]:
+        if [*map(_identity, logged)] != [*map(_identity, stored)] and not _matches_unsorted(
+            steps, stored
+        ):
             return self._steps_mismatch(steps, logged, stored)
         self._position += 1
         if number not in self._answers:
@@ -477,7 +481,7 @@ class FlowRun:
             return Fail(ErrorCode.FLOW_FAILED, clipped(message), "", "", True, traceback_end(error))
         try:
             # A subclass, or the function, may have set the attributes to anything
-            checked = Abort(str(error.code), str(error.message))
+            checked = Abort(as_text(error.code), as_text(error.message))
         except Exception as problem:  # noqa: BLE001
             message = (
                 f"the flow raised {describe_failure(error)}, which is not a valid Abort: "
@@ -527,6 +531,14 @@ def _logged(step: FlowStep) -> LoggedStep:
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
     fingerprint = fingerprint_of(step.operation, step.request)
     return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
+
+
+def _matches_unsorted(steps: list[FlowStep], stored: list[LoggedStep]) -> bool:
+    """Whether an earlier release logged these steps; it did not sort sets in untyped fields."""
+    for step, logged in zip(steps, stored, strict=False):
+        if step.given is not None and _logged(step).fingerprint != logged.fingerprint:
+            step.request = encode_unchecked(step.given) or step.request
+    return [_identity(_logged(step)) for step in steps] == [*map(_identity, stored)]
 
 
 def _performed(step: FlowStep) -> LoggedStep:

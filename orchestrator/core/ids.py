@@ -12,7 +12,9 @@ import re
 from collections.abc import Sequence
 from functools import lru_cache
 
-from raytx.orchestrator.values.codec import without_offsets
+from raytx.orchestrator.values.notes import members_of, without_notes
+from raytx.orchestrator.values.plain import without_offsets
+from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 PARTITIONS = 256
 ID_LENGTH = 32
@@ -34,11 +36,21 @@ def partition_of_key(key: str) -> int:
 
 def fingerprint_of(saga: str, payload: bytes) -> bytes:
     """A digest of 16 bytes by which two inputs of a saga, or two requests, are compared."""
+    if payload.startswith(BEGINS_EXACT):
+        payload = without_notes(payload)
     if _EXTENSION in payload:
         payload = without_offsets(payload)
     digest = _hash_of(saga).copy()
     digest.update(payload)
     return digest.digest()
+
+
+def input_fingerprint(saga: str, payload: bytes) -> bytes:
+    """The fingerprint of an input. It is longer if only the classes in a union set it apart."""
+    fingerprint = fingerprint_of(saga, payload)
+    if payload.startswith(BEGINS_EXACT) and (members := members_of(payload)):
+        return fingerprint + fingerprint_of(saga, members.encode())
+    return fingerprint
 
 
 @lru_cache(maxsize=1_024)

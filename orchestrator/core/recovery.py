@@ -38,7 +38,7 @@ from raytx.orchestrator.core.effects import CoreCall, LogEvent, Subscriber
 from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.flow_progress import FlowProgress
 from raytx.orchestrator.core.flow_run import FlowRun
-from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of, partition_of
+from raytx.orchestrator.core.ids import began_ms_of, input_fingerprint, partition_of
 from raytx.orchestrator.core.records import (
     WAKE_DEADLINE_MS,
     Begun,
@@ -61,6 +61,7 @@ from raytx.orchestrator.core.transaction import (
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.waiting import is_confirmed, restore_waits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.notes import members_of
 
 # How long an undecided suspect is tried alone at most
 TRIAL_MS = 2_000
@@ -180,10 +181,15 @@ class Recovery:
         """
         if subscriber.fits(begun.fingerprint):
             return True
+        if members_of(begun.input) is None and (subscriber.fingerprint or b"").startswith(
+            begun.fingerprint
+        ):
+            # An earlier release stored the input, without the classes in its unions
+            return True
         txn, saga = self._open.by_id.get(begun.transaction), self._newest.get(begun.saga)
         if saga is None or (txn is not None and txn.trust is not Trust.TRUSTED):
             return False
-        return subscriber.fits(fingerprint_of(saga.name, saga.encode_again(begun.input)))
+        return subscriber.fits(input_fingerprint(saga.name, saga.encode_again(begun.input)))
 
     def on_parked(self, record: Parked) -> None:
         """A Parked record is durable: if it marks the suspect on trial, resume that one."""

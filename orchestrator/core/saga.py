@@ -33,16 +33,11 @@ from raytx.orchestrator.user_code import (
     location_of,
     traceback_end,
 )
-from raytx.orchestrator.values.codec import (
-    check_unchanged,
-    decode_plain,
-    describe,
-    encode_plain,
-    holds_subclass,
-    input_reader,
-    stored_reader,
-    why_unreadable,
-)
+from raytx.orchestrator.values.annotations import signature_of
+from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
+from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
+from raytx.orchestrator.values.readers import describe, input_reader
+from raytx.orchestrator.values.schemas import why_unreadable
 
 __all__ = [
     "DEADLINE_MS_DEFAULT",
@@ -169,6 +164,8 @@ class Step:
     is_performed: bool = field(init=False, repr=False)
     # Its name in metrics
     label: str = field(init=False, repr=False)
+    # The request models of its handler, which each `App` with this step adds
+    targets: set[Codec] = field(init=False, repr=False, compare=False, default_factory=set)
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
@@ -214,7 +211,7 @@ class Step:
                 raise
             raise BuilderError(f"raised {describe_failure(error)}", traceback_end(error)) from error
         try:
-            return run(encode_plain, built)
+            return run(encode_request, built, self.targets)
         except Exception as error:
             raise BuilderError(
                 f"returned what cannot be sent: {describe_failure(error)}"
@@ -368,13 +365,16 @@ class Saga:
         try:
             run = fresh_context().run
             model = run(input_reader(self.input), data)
-            payload = run(encode_plain, model)
+            payload = run(codec_of(self.input).encode_validated, model, data)
         except ValidationError as error:
             raise self._misfit(error) from None
         except RecursionError:
             raise self._too_deep() from None
-        except (TypeError, ValueError, OverflowError) as error:
-            # ValueError includes UnicodeEncodeError, for half of a surrogate pair
+        except ValueError as error:
+            if isinstance(error.__context__, RecursionError):
+                raise self._too_deep() from None
+            raise invalid_input(f"{self.name}: {error}") from None
+        except (TypeError, OverflowError) as error:
             raise invalid_input(f"{self.name}: {type(error).__name__}: {error}") from None
         if len(payload) > INPUT_BYTES_MAX:
             raise DefiniteError(
@@ -383,8 +383,6 @@ class Saga:
             )
         if self.open_ended:
             self._check_depth(payload)
-        if holds_subclass(self.input, data):
-            self._check_kept(model, payload)
         self.business_key_of(model)
         return payload
 
@@ -400,7 +398,7 @@ class Saga:
             return ""
         try:
             key = fresh_context().run(self.business_key, model)
-            return escape_control_characters(str(key))[:BUSINESS_KEY_CHARS_MAX]
+            return escape_control_characters(as_text(key))[:BUSINESS_KEY_CHARS_MAX]
         except BaseException as error:
             if not is_app_error(error):
                 raise
@@ -428,22 +426,17 @@ class Saga:
         if self.open_ended and is_deeper(data):
             raise self._too_deep()
         try:
-            return fresh_context().run(stored_reader(self.input), data)
+            model: BaseModel = fresh_context().run(codec_of(self.input).decode_from, data, payload)
         except ValidationError as error:
             raise self._misfit(error) from None
+        return model
 
     def encode_again(self, payload: bytes) -> bytes:
         """Encode a stored input as today's model would; unchanged if it does not fit that model."""
         try:
-            return encode_plain(self.decode_input(payload))
+            return fresh_context().run(codec_of(self.input).encode, self.decode_input(payload))[0]
         except Exception:  # noqa: BLE001 - a user's validator may raise anything
             return payload
-
-    def _check_kept(self, model: BaseModel, payload: bytes) -> None:
-        try:
-            check_unchanged(model, self.decode_input(payload))
-        except ValueError as error:
-            raise invalid_input(f"{self.name}: {error}") from None
 
     def _misfit(self, error: ValidationError) -> DefiniteError:
         return invalid_input(f"{self.name}: {describe(error)}")
@@ -532,10 +525,10 @@ def _check_function(what: str, function: Any, argument: str) -> None:
             f"{what} is a generator, but its result is used as it is: write return instead of yield"
         )
     try:
-        inspect.signature(function).bind(None)
+        signature_of(function).bind(None)
     except TypeError:
         raise _definition(
-            f"{what} must be a function of {argument} alone; it takes {inspect.signature(function)}"
+            f"{what} must be a function of {argument} alone; it takes {signature_of(function)}"
         ) from None
     except ValueError:
         # A function written in C may have no signature

@@ -11,7 +11,7 @@ refusal, since the event may be a repeat of one that was accepted under an older
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -30,7 +30,7 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.core.saga import Saga, decode_plain
-from raytx.orchestrator.core.tx import check_item
+from raytx.orchestrator.core.tx import Event, check_item
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     ECHO_CHARS_MAX,
@@ -39,6 +39,7 @@ from raytx.orchestrator.limits import (
     clipped,
     escape_control_characters,
 )
+from raytx.orchestrator.values.notes import same_content, without_notes
 
 # The sender of an event that is held for this long is asked to send it again, as it may be gone
 HELD_MS_MAX = 10_000
@@ -144,7 +145,7 @@ class Signals:
             )
         first = records.event(request.event, request.item)
         flow = self._sagas.get((begun.saga, begun.version))
-        if first is not None and first.body == request.body:
+        if first is not None and first.body in (request.body, without_notes(request.body)):
             # It was accepted before, perhaps under another model
             return first.body
         if not isinstance(flow, Flow):
@@ -158,10 +159,19 @@ class Signals:
             )
         event = flow.event_named(request.event)
         try:
-            data = decode_plain(request.body)
+            decode_plain(request.body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise invalid_input(f"event {event.name}: its body is not msgpack: {error}") from None
-        return event.encode(data)
+        body = event.encode_again(request.body)
+        return first.body if first is not None and _is_repeat(event, first.body, body) else body
+
+
+def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
+    """Whether a body equals the first one, which an earlier release may have encoded otherwise."""
+    try:
+        return same_content(first, body) or same_content(event.encode_again(first), body)
+    except DefiniteError:
+        return False
 
 
 def _not_a_flow(begun: Begun) -> DefiniteError:

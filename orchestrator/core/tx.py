@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from operator import call
 from types import CoroutineType
 from typing import Any, Concatenate, Generic, NamedTuple, NoReturn, TypeVar, overload
@@ -40,14 +41,10 @@ from raytx.orchestrator.limits import (
     has_control_characters,
 )
 from raytx.orchestrator.user_code import branch_context, fresh_context
-from raytx.orchestrator.values.codec import (
-    codec_of,
-    decode_plain,
-    describe,
-    encode_plain,
-    encoded_reader,
-    why_unreadable,
-)
+from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
+from raytx.orchestrator.values.plain import encode_unchecked
+from raytx.orchestrator.values.readers import describe, encoded_reader
+from raytx.orchestrator.values.schemas import why_unreadable
 
 RequestT = TypeVar("RequestT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -85,7 +82,9 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
     def __init__(self, code: str, message: str = "") -> None:
         if not 1 <= len(code) <= CODE_CHARS_MAX or has_control_characters(code):
             raise ValueError(f"an abort's code is a plain word of 1 to {CODE_CHARS_MAX} characters")
-        super().__init__(f"{code}: {message}" if message else code)
+        # A `(str, Enum)` member would print its name, and not its text
+        text = str.__str__(code)
+        super().__init__(f"{text}: {message}" if message else text)
         self.code = code
         self.message = clipped(escape_control_characters(message))
 
@@ -159,9 +158,21 @@ class Event(Generic[BodyT]):
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
         """
+        return self._encoded(encoded_reader(self.model), body)
+
+    def encode_again(self, payload: bytes) -> bytes:
+        """Internal: like `encode`, for a body that its sender has encoded."""
+        return self._encoded(partial(codec_of(self.model).decode, is_new=True), payload)
+
+    def read(self, payload: bytes) -> BodyT:
+        """Decode a body that `encode` has accepted."""
+        body: BodyT = codec_of(self.model).decode(payload)
+        return body
+
+    def _encoded(self, validate: Callable[[Any], BaseModel], given: Any) -> bytes:
         run = fresh_context().run
         try:
-            payload, _ = run(codec_of(self.model).encode, run(encoded_reader(self.model), body))
+            payload, _ = run(codec_of(self.model).encode, run(validate, given), sorts_numbers=True)
         except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
             problem = describe(error) if isinstance(error, ValidationError) else clipped(str(error))
             raise invalid_input(f"event {self.name}: {problem}") from None
@@ -173,10 +184,6 @@ class Event(Generic[BodyT]):
             )
         return payload
 
-    def read(self, payload: bytes) -> BodyT:
-        """Decode a body that `encode` has accepted."""
-        return codec_of(self.model).read(decode_plain(payload))  # type: ignore[return-value]
-
 
 class Target(NamedTuple):
     """An operation that a flow may call."""
@@ -186,6 +193,7 @@ class Target(NamedTuple):
     # "prepare", "transact" or "perform"
     part: str
     read_result: Callable[[bytes], BaseModel]
+    request: Codec
 
 
 class FlowStep(msgspec.Struct, eq=False, gc=False):
@@ -204,6 +212,8 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     answer: StepAnswer | None = None
     # It belongs to a `gather` that raised
     abandoned: bool = False
+    # The request before it was encoded; only on replay
+    given: Any = None
 
 
 class WaitFor(msgspec.Struct, eq=False):
@@ -241,6 +251,8 @@ class Asked:
         "fatal",
         "gathers",
         "has_branch_contexts",
+        "has_waited",
+        "is_replaying",
         "is_running",
         "now_ms",
         "performs",
@@ -265,6 +277,9 @@ class Asked:
         self.failed_gather: CallSite | None = None
         # Whether the function is running now, and is not being closed
         self.is_running = False
+        # Whether the log has stages that the function has not reached yet
+        self.is_replaying = False
+        self.has_waited = False
         self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
         self._misuses = 0
@@ -316,15 +331,12 @@ class Asked:
     def new_step(
         self, target: Target, request: Any, name: str | None, retry: RetryPolicy, site: CallSite
     ) -> FlowStep:
-        try:
-            payload = encode_plain(request)
-        except (TypeError, ValueError, OverflowError) as error:
-            self.refuse(f"the request cannot be sent: {error}")
+        payload = self._encoded(target, request)
         if len(payload) > REQUEST_BYTES_MAX:
             self.refuse(f"the request has {len(payload)} bytes, at most {REQUEST_BYTES_MAX}")
         if len(self.steps) + len(self.performs) >= FLOW_STEPS_MAX:
             self.refuse(f"a flow has at most {FLOW_STEPS_MAX} steps: put more items into a request")
-        service, operation, part, _ = target
+        service, operation, part = target[:3]
         name = operation if name is None else self._name(name)
         self._counts[name] = count = self._counts.get(name, 0) + 1
         step = FlowStep(
@@ -336,6 +348,8 @@ class Asked:
             site,
             retry if retry is FINISH_RETRY else self.policy("finish_retry", retry),
         )
+        if self.is_replaying:
+            step.given = request
         for begun in self.gathers:
             begun.append(step)
         return step
@@ -369,6 +383,21 @@ class Asked:
         self._misuses += 1
         if self._misuses > _MISUSES_MAX:
             interrupt()
+
+    def _encoded(self, target: Target, request: Any) -> bytes:
+        try:
+            payload = encode_request(request, (target.request,))
+            if self.has_waited and not self.is_replaying:
+                # The service's refusal would abort the flow, which a bad release must only park
+                target.request.decode(payload)
+        except ValidationError as error:
+            problem = f"the request does not fit {_spelled(target)}: {describe(error)}"
+        except ValueError as error:
+            problem = f"the request cannot be sent: {error}"
+        else:
+            return payload
+        # An earlier release may have sent it all the same
+        return (self.is_replaying and encode_unchecked(request)) or self.refuse(problem)
 
     def _name(self, name: str) -> str:
         if not isinstance(name, str) or not NAME.fullmatch(name):

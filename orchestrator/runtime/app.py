@@ -148,6 +148,8 @@ class App:
                 f"{where} has neither a compensation nor after_commit=True: name what undoes it, "
                 'as in compensation="release"',
             )
+        if operation := getattr(service, "bound", {}).get(step.operation):
+            step.targets.add(operation.request_codec)
 
     def _check_locks(self, saga: Saga) -> None:
         """Refuse a saga in which a restart would have to undo a compensating step."""

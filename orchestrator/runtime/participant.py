@@ -25,6 +25,17 @@ NOT_IN_MEMORY = (
 )
 
 
+class Payloads(msgspec.Struct, frozen=True):
+    """The request and result of a step as they are stored."""
+
+    request: bytes
+    result: bytes
+
+    def __repr__(self) -> str:
+        # They may hold secrets
+        return "Payloads(...)"
+
+
 class LedgerRow(msgspec.Struct, frozen=True):
     """One row of a service's ledger, as the audit and `raytx show` read it."""
 
@@ -43,6 +54,8 @@ class LedgerRow(msgspec.Struct, frozen=True):
     prepared_ms: int
     # Unix ms of the last transition, 0 if none
     finished_ms: int
+    # Set only if plain data is not enough to make the models of request and result
+    payloads: Payloads | None = None
 
 
 class StepState(msgspec.Struct, frozen=True, gc=False):

@@ -26,7 +26,7 @@ from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_i
 from raytx.orchestrator.client.locate import named_directory
 from raytx.orchestrator.core import trace_context
 from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.ids import fingerprint_of
+from raytx.orchestrator.core.ids import input_fingerprint
 from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.errors import (
@@ -292,7 +292,7 @@ class HttpApi:
             requests.identity_of(request, requests.EVENT_PARAMETERS),
         )
         item, wait_ms = requests.item_of(request), round(requests.wait_of(request, 0) * 1000)
-        app, body = self._client.deployment.app, await requests.object_of(request)
+        app, body = self._client.deployment.app, await requests.document_of(request)
         try:
             models = json_forms.event_models(app, event, None)
             if len(models) > 1:
@@ -321,22 +321,23 @@ class HttpApi:
 
     async def _query(self, request: Request) -> Response:
         service, name = request.path_params["service"], request.path_params["query"]
-        app, document = self._client.deployment.app, await requests.object_of(request)
+        app, document = self._client.deployment.app, await requests.document_of(request)
         try:
             data = json_forms.exact_request(app, service, name, document)
-            answer = await self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
+            handle = self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
+            await handle
         except DefiniteError as error:
             if error.code == ErrorCode.INVALID_INPUT and error.message.startswith(
                 ("service: no ", f"service {service!r} has no ")
             ):
                 raise RequestError(HTTPStatus.NOT_FOUND, error.message, code=error.code) from None
             raise misfit(error) from None
-        return _data_response(json_forms.json_answer(app, service, name, answer))
+        return _data_response(json_forms.json_answer(app, service, name, handle))
 
     async def _snapshot(self, request: Request) -> Response:
         app, given = (
             self._client.deployment.app,
-            requests.queries_of(await requests.object_of(request)),
+            requests.queries_of(await requests.document_of(request)),
         )
         try:
             queries = json_forms.exact_requests(app, given)
@@ -486,7 +487,8 @@ def _finder(saga: Saga, key: str, data: Any) -> Find:
         if stored is None:
             return None
         # Another input under this key is about to be refused
-        is_same = stored.begun.fingerprint == fingerprint_of(saga.name, saga.encode_input(data))
+        fingerprint = input_fingerprint(saga.name, saga.encode_input(data))
+        is_same = fingerprint == stored.begun.fingerprint
         return stored if is_same else None
 
     return find

@@ -165,7 +165,7 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
 
 
 def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
-    about = "Distinguishes several events of one name."
+    about = "Tells events of one name apart. It is percent-encoded, and a bare + is refused."
     item = _parameter("item", "query", about, maxLength=ITEM_CHARS_MAX)
     wait = _wait("How many seconds to retry while the transaction is unknown", 0)
     return {

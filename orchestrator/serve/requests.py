@@ -62,7 +62,7 @@ def _key_in_url(request: Request, allowed: Collection[str]) -> str:
 
     A spelling that clients use for different keys is refused, since a POST must not guess.
     """
-    pairs = [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
+    pairs = _parameters(request)
     given = [value for name, _, value in pairs if name == b"key"]
     if len(given) != 1:
         raise _invalid_key("name the transaction with this parameter, once: ?key=...")
@@ -73,10 +73,8 @@ def _key_in_url(request: Request, allowed: Collection[str]) -> str:
         for name, equals, _ in pairs
     ):
         raise _invalid_key("the URL has an unknown parameter: write an & in a key as %26")
-    if b"+" in given[0]:
-        raise _invalid_key("a + is ambiguous in a URL: write %2B for a plus, and %20 for a space")
-    if _BARE_PERCENT.search(given[0]):
-        raise _invalid_key("it is not percent-encoded: write a % as %25")
+    if problem := _ambiguity(given[0]):
+        raise _invalid_key(problem)
     value = unquote_to_bytes(given[0])
     if value != value.strip(b" "):
         raise _invalid_key("a header loses spaces at its ends: put the key in double quotes (%22)")
@@ -109,24 +107,42 @@ def item_of(request: Request) -> str:
     """The parameter `item`. An event cannot be taken back, so a misspelt parameter is refused."""
     if unknown := request.query_params.keys() - set(EVENT_PARAMETERS):
         raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
-    given = request.query_params.getlist("item")
+    given = [value for name, _, value in _parameters(request) if unquote_to_bytes(name) == b"item"]
     if len(given) > 1:
         raise _invalid_parameter("item", "appears more than once")
-    return given[0] if given else ""
+    if not given:
+        return ""
+    if problem := _ambiguity(given[0]):
+        raise RequestError(HTTPStatus.BAD_REQUEST, f"item: {problem}", "item")
+    try:
+        return unquote_to_bytes(given[0]).decode()
+    except UnicodeDecodeError:
+        raise _invalid_parameter("item", "is not UTF-8: write é as %C3%A9") from None
 
 
-async def object_of(request: Request) -> dict[str, Any]:
-    found = await parsed(json_of, await body_of(request))
-    if not isinstance(found, dict):
-        raise _invalid_body("", "must be a JSON object")
-    return found
+def _parameters(request: Request) -> list[tuple[bytes, bytes, bytes]]:
+    """The name, the equals sign and the value of each parameter, still percent-encoded."""
+    return [part.partition(b"=") for part in request.scope["query_string"].split(b"&") if part]
+
+
+def _ambiguity(value: bytes) -> str:
+    """Why clients may mean different texts by this spelling; "" if they cannot."""
+    if b"+" in value:
+        return "a + is ambiguous in a URL: write %2B for a plus, and %20 for a space"
+    return "it is not percent-encoded: write a % as %25" if _BARE_PERCENT.search(value) else ""
+
+
+async def document_of(request: Request) -> Any:
+    return await parsed(json_of, await body_of(request))
 
 
 async def parsed(parse: Callable[[bytes], Any], body: bytes) -> Any:
     return await asyncio.to_thread(parse, body) if len(body) > INLINE_BYTES_MAX else parse(body)
 
 
-def queries_of(document: dict[str, Any]) -> dict[str, tuple[str, str, Any]]:
+def queries_of(document: Any) -> dict[str, tuple[str, str, Any]]:
+    if not isinstance(document, dict):
+        raise _invalid_body("", "must be a JSON object")
     queries = document.get("queries")
     if document.keys() != {"queries"} or not isinstance(queries, dict):
         raise _invalid_body("queries", 'write {"queries": {"NAME": QUERY, ...}}')
@@ -136,8 +152,7 @@ def queries_of(document: dict[str, Any]) -> dict[str, tuple[str, str, Any]]:
 def _query_of(label: str, given: Any) -> tuple[str, str, Any]:
     match given:
         case {"service": str(service), "query": str(name), **rest} if rest.keys() <= {"request"}:
-            if isinstance(request := rest.get("request", {}), dict):
-                return service, name, request
+            return service, name, rest.get("request", {})
     form = '{"service": "...", "query": "...", "request": {...}}'
     raise _invalid_body(field_name(["queries", label]), f"write {form}")
 

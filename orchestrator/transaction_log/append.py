@@ -64,6 +64,7 @@ from raytx.orchestrator.storage.tables import (
     LogMemory,
     OpenTransaction,
 )
+from raytx.orchestrator.values.notes import same_content
 
 STORED = AppendResult(AppendStatus.STORED)
 FENCED = AppendResult(AppendStatus.FENCED)
@@ -421,7 +422,7 @@ class Batch:
         txn = record.transaction
         transaction, flow = self._open.get(txn), self._flows.get(txn)
         if flow is not None and (first := flow.event(record.event, record.item)) is not None:
-            return STORED if first.body == record.body else CONFLICT
+            return STORED if same_content(first.body, record.body) else CONFLICT
         if transaction is None:
             return self._not_open(txn)
         if flow is None or transaction.decided is not None:

@@ -1,661 +1,586 @@
-"""Stores pydantic models as msgpack and reads them back, whatever their aliases and modes are.
+"""The one route of inputs, requests, results, events, answers and return values into storage.
 
-The stored form is a map from field names to plain data.
+A value is stored in its plain form. Unless its type is known to be plain, it is read back and
+compared. If the copy differs, notes are added until it does not, or else the value is refused.
 """
 
-import json
-import re
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, fields, is_dataclass
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import is_dataclass
 from datetime import datetime
-from functools import cache, partial
-from itertools import islice
-from operator import attrgetter
-from typing import Any, Final, cast
+from functools import cache, cached_property, partial
+from itertools import product
+from operator import itemgetter
+from typing import Any, Final
 
-import msgspec
-from pydantic import AliasChoices, BaseModel, RootModel, TypeAdapter, ValidationError
-from pydantic.errors import PydanticSchemaGenerationError
-from pydantic_core import (
-    InitErrorDetails,
-    PydanticSerializationError,
-    SchemaValidator,
-    to_jsonable_python,
+from ormsgpack import OPT_PASSTHROUGH_TUPLE, packb
+from pydantic import BaseModel, PydanticUserError, RootModel, ValidationError
+from pydantic_core import PydanticCustomError
+
+from raytx.orchestrator.limits import NESTING_MAX, clipped
+from raytx.orchestrator.values.comparison import (
+    Comparison,
+    Difference,
+    is_record,
+    restore_fields_set,
 )
-from pydantic_core.core_schema import no_info_before_validator_function
-
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, NESTING_MAX, clipped
+from raytx.orchestrator.values.notes import (
+    Notes,
+    TypedForm,
+    notes_of,
+    patch_between,
+    patched,
+    replaced,
+    with_notes,
+)
+from raytx.orchestrator.values.plain import (
+    SCALARS,
+    decode_plain,
+    encode_in_order,
+    encode_plain,
+    field_name,
+    in_order,
+    parts_of,
+    plain_fields,
+    plain_result,
+    to_plain,
+)
+from raytx.orchestrator.values.readers import describe, encoded_reader, input_reader, stored_reader
+from raytx.orchestrator.values.schemas import (
+    classes_in,
+    has_type,
+    is_open,
+    is_plain,
+    is_plain_in_json,
+    why_unreadable,
+)
 from raytx.orchestrator.values.value_types import (
-    INT_MAX,
-    INT_MIN,
+    BEGINS_EXACT,
+    NATIVE_ONLY,
+    Instance,
     Secret,
-    encode_secret,
-    encode_with_types,
+    class_named,
+    is_kept,
     is_native,
-    read_extension,
-    with_extensions,
 )
 
-ERRORS_SHOWN_MAX = 5
-# The first bytes of a msgpack timestamp, which has no UTC offset
-_TIMESTAMP: Final = re.compile(rb"\xd6\xff|\xd7\xff|\xc7\x0c\xff")
-# The first bytes of a `datetime` with its offset, our own extension
-_OFFSET: Final = re.compile(rb"\xc7.\x03", re.DOTALL)
+__all__ = [
+    "Codec",
+    "codec_of",
+    "decode_plain",
+    "describe",
+    "encode_data",
+    "encode_plain",
+    "encode_request",
+    "encoded_reader",
+    "field_name",
+    "input_reader",
+    "parts_of",
+    "plain_result",
+    "stored_reader",
+    "to_plain",
+    "why_unreadable",
+]
 
-# Errors of a strict model for types that plain data lacks. JSON lacks them too, and from JSON
-# pydantic accepts the plain form
-_NOT_PLAIN = frozenset(
-    {
-        "date_type",
-        "datetime_type",
-        "time_type",
-        "time_delta_type",
-        "tuple_type",
-        "set_type",
-        "frozen_set_type",
-        # For a decimal, a UUID or an enum
-        "is_instance_of",
-    }
-)
-_STRICT_IN_PLAIN_DATA = frozenset(
-    {"int", "str", "bool", "float", "bytes", "model", "model-fields", "list", "dict"}
-)
-_SAME_IN_JSON = frozenset(
-    {"int", "str", "bool", "none", "list", "dict", "nullable", "default"}
-    | {"model", "model-fields", "model-field"}
-)
-_CUSTOM_JSON = frozenset({"serialization", "serialization_alias"})
-_COLLECTIONS = frozenset({"list", "tuple", "set", "frozenset", "dict"})
-# Kinds of errors that `_read` ignores
-_FLATTENED, _COMPUTED = "flattened", "computed"
-# Keys of a core schema whose values are not schemas
-_NO_SCHEMAS = frozenset(
-    {"default", "metadata", "serialization", "function", "cls", "members", "expected", "config"}
-)
-_SETS = frozenset({set, frozenset})
-_SCALARS = frozenset({str, int, float, bool, type(None)})
-# Types whose sets have the same order in every process; other hashes differ
-_SAME_EVERYWHERE = frozenset({int, float, bool})
-_ABSENT: Final = object()
-# The type of the extension that msgpack has for an instant
-_TIMESTAMP_TYPE: Final = 0xFF
+_NATIVE_AND_TUPLES: Final = NATIVE_ONLY & ~OPT_PASSTHROUGH_TUPLE
+# Whether to run serializers, and whether all: none, then those beside a validator, then all
+_USES_OF_SERIALIZERS: Final = ((False, False), (True, False), (True, True))
+_TOO_DEEP: Final = f"the value is nested deeper than {NESTING_MAX} levels"
 
 
-def encode_plain(value: Any) -> bytes:
-    """Msgpack of plain data, pydantic models and secrets; equal values give equal bytes."""
-    kind = type(value)
-    write = _WRITERS.get(kind)
-    if write is not None:
-        # As the encoder's hook would do, which takes longer
-        value = write(value)
-    elif kind is dict and not _SETS.isdisjoint(map(type, value.values())):
-        value = _in_order(value)
-    try:
-        payload = _ENCODER.encode(value)
-    except (OverflowError, UnicodeEncodeError) as error:
-        raise _with_field(error, value) from None
-    if _TIMESTAMP_TYPE in payload and _TIMESTAMP.search(payload):
-        return _ENCODER.encode(_with_offsets(value))
-    return payload
+class Codec:
+    """Stores values of one type, which is a model or any other annotation that pydantic knows.
 
-
-def decode_plain(payload: bytes) -> Any:
-    """Plain data from msgpack, with secrets as `SecretStr` or `SecretBytes`; None from no bytes."""
-    return _DECODER.decode(payload) if payload else None
-
-
-def to_plain(value: Any) -> Any:
-    """Convert a value to plain data, the form in which callers get results and rows."""
-    return _DECODER.decode(_ENCODER.encode(_in_order(value)))
-
-
-def plain_result(result: bytes) -> bytes:
-    return encode_plain(_in_order(_DECODER.decode(result)))
-
-
-def without_offsets(payload: bytes) -> bytes:
-    """Remove the UTC offsets of times from a payload, before its fingerprint is computed.
-
-    Earlier versions did not store offsets, and fingerprints must stay the same. A payload that
-    cannot be read is returned as it is: the code that reads its content refuses it.
-    """
-    if _OFFSET.search(payload) is None:
-        return payload
-    try:
-        return _ENCODER.encode(_DECODER.decode(payload))
-    except (ArithmeticError, RecursionError, TypeError, ValueError, msgspec.MsgspecError):
-        return payload
-
-
-@cache
-def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """A function that reads a caller's data as this model, and raises `ValidationError`.
-
-    It follows the model's aliases, and is as strict as the model is with JSON. For most models it
-    is pydantic's own `model_validate`.
-    """
-    return _reader(model, _read)
-
-
-@cache
-def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """Like `input_reader`, but each list, map or model reports only its first wrong member.
-
-    pydantic otherwise keeps an error for every one, which for a large input takes a hundred times
-    its size in memory.
-    """
-    if _overrides_validate(model):
-        return input_reader(model)
-    return partial(_read, model, _validator(_failing_fast(_schema(model))).validate_python)
-
-
-@cache
-def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    return _reader(model, _read_encoded)
-
-
-def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:
-    """Use `read` only if needed; `model_validate` is faster, most of all without its own frame."""
-    if _is_special(model):
-        return partial(read, model, model.model_validate)
-    if _overrides_validate(model) or not model.__pydantic_complete__:
-        return model.model_validate
-    return cast("Callable[[Any], BaseModel]", model.__pydantic_validator__.validate_python)
-
-
-def _overrides_validate(model: type[BaseModel]) -> bool:
-    return model.model_validate.__func__ is not BaseModel.model_validate.__func__  # type: ignore[attr-defined]
-
-
-@cache
-def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """Like `encoded_reader`, for data that was accepted before, so without checks of the clock.
-
-    A date that had to be in the future then may be in the past now.
-    """
-    schema = _schema(model)
-    if not any("now_op" in node for node in _nodes(schema)):
-        return encoded_reader(model)
-    return partial(_read_encoded, model, _validator(_timeless(schema)).validate_python)
-
-
-@dataclass(frozen=True, slots=True)
-class ModelCodec:
-    """Encodes instances of a model, and checks that they can be read back.
-
-    `alters` says that a validator or a union may turn a value into another one when it is read.
-    `open` says that a field accepts several types, so plain data does not show a value's type.
+    Raises:
+        PydanticUserError: pydantic does not know the annotation.
     """
 
-    model: type[BaseModel]
-    read: Callable[[Any], BaseModel]
-    nested: tuple[type[BaseModel], ...]
-    alters: bool
-    open: bool
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+        self._is_model = isinstance(annotation, type) and issubclass(annotation, BaseModel)
+        root: Any = RootModel
+        self.model: type[BaseModel] = annotation if self._is_model else root[annotation]
+        self.is_plain, self.is_open = is_plain(self.model), is_open(self.model)
+        self.classes = classes_in(self.model)
+        self._read_new, self._read_stored = encoded_reader(self.model), stored_reader(self.model)
+        self.tells_members_apart = self.is_open and len(self.classes) > 1 and self._has("union")
 
-    def encode(self, value: BaseModel) -> tuple[bytes, BaseModel]:
-        """Return an instance's bytes and the instance read back from them.
+    def encode(
+        self, value: Any, *, shows_types: bool = False, sorts_numbers: bool = False
+    ) -> tuple[bytes, Any]:
+        """Return the payload of a value, and the copy that `decode` makes of it.
 
-        Raises ValueError, naming the field, if it cannot be stored or comes back changed.
+        Args:
+            value: an instance of the type.
+            shows_types: if a field has several types, `decode_with_types` returns them all.
+            sorts_numbers: see `encode_in_order`.
+
+        Raises:
+            ValueError: it cannot be stored or comes back changed; the message names the field.
         """
+        if self.is_plain and (payload := self.shortcut(value)):
+            try:
+                return payload, self._read_stored(decode_plain(payload))
+            except ValidationError as error:
+                raise ValueError(f"it could not be read back: {describe(error)}") from None
         try:
-            payload = encode_plain(value)
-            back = self.read(decode_plain(payload))
-            if self.open:
-                payload, back = self._exactly(value) or (payload, back)
-        except ValidationError as error:
-            raise ValueError(
-                f"it could not be read back: {describe(error)}{why_unreadable(self.model, '; ')}"
-            ) from None
-        except (TypeError, OverflowError) as error:
-            raise ValueError(f"it cannot be stored: {error}") from None
-        if (
-            self.alters
-            or type(value) is not self.model
-            or (self.nested and _have_subclasses(self.nested))
-        ):
-            check_unchanged(value, back)
-        return payload, back
+            search = _Search(self, value, partial(encode_in_order, sorts_numbers=sorts_numbers))
+            return search.run(shows_types=shows_types and self._has_several_types)
+        except RecursionError:
+            raise ValueError(_TOO_DEEP) from None
 
-    def _exactly(self, value: BaseModel) -> tuple[bytes, BaseModel] | None:
-        """Store the types of all values too; None if plain data keeps them, or if that fails."""
-        content = value.model_dump(mode="python", by_alias=False, warnings=False)
-        if is_native(content):
-            return None
+    def encode_validated(self, value: BaseModel, data: Any) -> bytes:
+        """Like `encode`, for a model that was just validated from this data."""
+        if type(data) is dict and not self.is_open:
+            # If validation has changed nothing, reading would only repeat it
+            try:
+                if packb(data, None, NATIVE_ONLY) == (payload := encode_plain(value)):
+                    return payload
+            except (TypeError, ValueError, OverflowError):
+                pass
+        return self.encode(value)[0]
+
+    def encode_returned(self, value: Any) -> bytes:
+        """Like `encode`, but another model may stand in for a declared one that has its fields."""
         try:
-            payload = encode_with_types(content)
-            return payload, self.read(decode_plain(payload))
-        except (TypeError, ValueError):
-            # For example a URL, or a value that only its own serializer makes readable
-            return None
+            return self.encode(value, shows_types=True)[0]
+        except ValueError:
+            if self._is_model and isinstance(value, self.model):
+                raise
+            payload = encode_data(value)
+            found = Comparison(value, self.decode(payload), lambda _: True).differences
+            if all(is_record(one.sent) and not self.declares(type(one.sent)) for one in found):
+                return payload
+            raise
 
+    def encode_shown(self, value: Any) -> bytes:
+        """Encode a value that callers get as plain data or JSON, so it need not be read back."""
+        if self.is_plain and (payload := self.shortcut(value)):
+            return payload
+        if not is_plain_in_json(self.model):
+            with suppress(ValueError):
+                return self.encode(value)[0]
+        return encode_in_order(value)
 
-@cache
-def codec_of(model: type[BaseModel]) -> ModelCodec:
-    types = {str(node.get("type")) for node in _nodes(_schema(model))}
-    alters = bool(why_unreadable(model)) or any(
-        kind.startswith(("function", "union", "tagged-union")) for kind in types
-    )
-    several = not types.isdisjoint({"any", "union", "is-instance"})
-    return ModelCodec(model, stored_reader(model), _nested(model), alters, several)
+    def shortcut(self, value: Any) -> bytes:
+        """Encode a value or data for a type that is not open; b"" if it may need notes."""
+        try:
+            return packb(value, self._whole_fields, _NATIVE_AND_TUPLES)
+        except TypeError:
+            return b""
 
+    def decode(self, payload: bytes, *, is_new: bool = False) -> Any:
+        """Decode a payload; raises `ValidationError` if it does not fit the type.
 
-def check_unchanged(value: BaseModel, back: BaseModel) -> None:
-    """Raise ValueError if a value came back changed, as a subclass does without its own fields."""
-    was, read = (
-        one.model_dump(mode="python", by_alias=False, serialize_as_any=True, warnings=False)
-        for one in (value, back)
-    )
-    if was != read and (
-        found := _difference(decode_plain(encode_plain(was)), decode_plain(encode_plain(read)), "")
-    ):
-        raise ValueError(
-            f"{found}: it cannot be read back as it is: declare it in the model "
-            f"{type(back).__name__}, leave it out, or make the validator that changes it accept "
-            "its own result"
-        )
-
-
-def holds_subclass(model: type[BaseModel], data: Any) -> bool:
-    """Whether data may contain an instance of a subclass, whose own fields would be lost."""
-    if isinstance(data, BaseModel) and type(data) is not model:
-        return True
-    return _have_subclasses(_nested(model)) and _holds_model(data)
-
-
-@cache
-def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
-    """Why no instance of a model can be read back, with `lead` before it; "" if they can."""
-    for cls in _classes(model):
-        for name, field in cls.model_fields.items():
-            if field.exclude and field.is_required():
-                return (
-                    f"{lead}{cls.__name__}.{name} is excluded and required: give it a default, or "
-                    "remove exclude"
-                )
-            taken = (_aliases(field.validation_alias) & cls.model_fields.keys()) - {name}
-            if taken:
-                return (
-                    f"{lead}{cls.__name__}.{name} has the alias {min(taken)!r}, which is another "
-                    "field: rename one of them"
-                )
-    return ""
-
-
-@cache
-def is_plain_in_json(model: type[BaseModel]) -> bool:
-    """Whether the plain data of a model is the JSON that callers get for it.
-
-    That includes a model with `bytes` and without `ser_json_bytes`: pydantic would write them as
-    UTF-8, which fails for binary content, whereas plain data is always written as base64.
-    """
-    if _has(model, "bytes"):
-        return not any("ser_json_bytes" in cls.model_config for cls in _classes(model))
-    return all(
-        node["type"] in _SAME_IN_JSON
-        and not (node.get("computed_fields") or node.keys() & _CUSTOM_JSON)
-        for node in _nodes(_schema(model))
-    )
-
-
-def describe(error: ValidationError) -> str:
-    """Describe a validation error: the fields and what is wrong with them, without the values."""
-    shown = islice(_errors(error), ERRORS_SHOWN_MAX)
-    parts = [f"{field_name(item['loc']) or 'input'}: {clipped(item['msg'])}" for item in shown]
-    left = error.error_count() - len(parts)
-    return "; ".join(parts) + (f"; and {left} more" if left else "")
-
-
-def field_name(path: Iterable[Any]) -> str:
-    """Join the path of a field for a message, as `lines.0.price`; long names are cut."""
-    return clipped(".".join(clipped(str(name), ECHO_CHARS_MAX) for name in path))
-
-
-def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
-    """Yield a value and everything in it, depth first, each with its path; it must have no cycle.
-
-    The path is one list that changes with every step: copy it to keep it.
-    """
-    path: list[Any] = []
-    yield path, value
-    levels = [_members(value)]
-    path.append(None)
-    while levels:
-        for path[-1], part in levels[-1]:
-            yield path, part
-            if type(part) not in _SCALARS:
-                levels.append(_members(part))
-                path.append(None)
-                break
+        Rules that compare with the clock apply only if it `is_new`, and was not accepted before.
+        """
+        validate = self._read_new if is_new else self._read_stored
+        if payload.startswith(BEGINS_EXACT):
+            value = _Reading(self, validate, is_new=is_new).read(payload)
         else:
-            levels.pop()
-            path.pop()
+            value = validate(decode_plain(payload))
+        return value if self._is_model else value.root
+
+    def decode_from(self, plain: Any, payload: bytes) -> Any:
+        """Like `decode` for a model, where the caller has decoded the payload already."""
+        return (
+            self.decode(payload) if payload.startswith(BEGINS_EXACT) else self._read_stored(plain)
+        )
+
+    def declares(self, kind: type) -> bool:
+        """Whether the type has a place for instances of this class."""
+        return any(base in self.classes for base in kind.__mro__)
+
+    def dump(self, value: Any) -> Any:
+        """Run the type's serializers on a value."""
+        model = value if self._is_model else self.model.model_construct(value)
+        return model.model_dump(by_alias=False, round_trip=True, warnings=False)
+
+    def members_note(self, differences: Collection[Difference]) -> str | None:
+        """Return `Notes.members`, given the differences that the plain form alone would cause."""
+        if not self.tells_members_apart:
+            return None
+        mistaken = (one for one in differences if type(one.sent) in self.classes)
+        return " ".join(
+            f"{'.'.join(map(str, path))}={type(sent).__name__}"
+            for path, sent, read in mistaken
+            if is_record(sent) and type(sent) is not type(read)
+        )
+
+    @cached_property
+    def _has_several_types(self) -> bool:
+        return self._is_model and self._has("any", "union", "is-instance")
+
+    @cached_property
+    def _plain_classes(self) -> frozenset[type]:
+        return frozenset(
+            cls for cls in self.classes if issubclass(cls, BaseModel) and is_plain(cls)
+        )
+
+    def _has(self, *types: str) -> bool:
+        return has_type(self.model, *types)
+
+    def _whole_fields(self, value: Any) -> Any:
+        """The fields of a declared, plain model, provided that exactly these fields were set."""
+        if type(value) in self._plain_classes:
+            content = plain_fields(value)
+            if content.keys() == value.__pydantic_fields_set__:
+                return content
+        raise TypeError
 
 
-def _members(value: Any) -> Iterator[tuple[Any, Any]]:
-    if isinstance(value, RootModel):
-        return _members(value.root) if isinstance(value.root, dict | list) else iter(value)
-    if isinstance(value, BaseModel):
-        return BaseModel.__iter__(value)
-    if isinstance(value, dict):
-        return iter(value.items())
-    if is_dataclass(value) and not isinstance(value, type):
-        return ((field.name, getattr(value, field.name, None)) for field in fields(value))
-    return enumerate(value if isinstance(value, list | tuple | set | frozenset | deque) else ())
+def codec_of(annotation: Any) -> Codec:
+    """Return the codec of a type; that of a class is made only once."""
+    # Other annotations can be equal although they differ, as `int | str` and `str | int` do
+    return _codec_of_class(annotation) if isinstance(annotation, type) else Codec(annotation)
 
 
-def _errors(error: ValidationError) -> Iterator[Any]:
-    """Yield the errors one by one; `error.errors()` takes 700 bytes for each, all at once."""
-    text, end = error.json(include_url=False, include_context=False, include_input=False), 0
-    for _ in range(error.error_count()):
-        item, end = json.JSONDecoder().raw_decode(text, end + 1)
-        yield item
+def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
+    """Encode a request, given as a model or as data, for a handler with one of these models.
 
-
-def _fields(value: Any) -> Any:
-    """Convert a value that msgpack has no type for: a model becomes the map of its fields."""
-    write = _WRITERS.get(type(value))
-    if write is None:
-        if not isinstance(value, BaseModel):
-            return _leaf(value)
-        write = _WRITERS[type(value)] = _writer(type(value))
-    return write(value)
-
-
-def _writer(kind: type[BaseModel]) -> Callable[[Any], Any]:
-    """A function that converts instances of a model to a map.
-
-    Reading the fields gives the same as `model_dump` and is 3 times as fast, if the model does not
-    customise its serialization.
+    Raises:
+        ValueError: it cannot be stored, or a model in it would not arrive as it is.
     """
-    if _is_customised(kind):
-        return partial(_dumped, kind)
-    left_out = tuple(
-        (name, field.exclude_if)
-        for name, field in kind.model_fields.items()
-        if field.exclude_if is not None
-    )
-    write: Callable[[Any], Any] = (
-        partial(_without, left_out) if left_out else attrgetter("__dict__")
-    )
-    # Not from a dump: that copies sets, and the copy of a set of numbers may have another order
-    return (lambda value: _in_order(write(value))) if _has(kind, "set", "frozenset") else write
+    if len(targets) != 1:
+        return encode_data(request)
+    (target,) = targets
+    if not target.is_open and (payload := target.shortcut(request)):
+        return payload
+    if type(request) is target.model:
+        return target.encode(request)[0]
+    return encode_data(request, keeps_types=target.is_open)
 
 
-def _is_customised(kind: type[BaseModel]) -> bool:
-    decorators = kind.__pydantic_decorators__
-    return bool(
-        decorators.field_serializers
-        or decorators.model_serializers
-        or decorators.computed_fields
-        or kind.model_config.get("extra") == "allow"
-        or kind.__pydantic_root_model__
-        or _has(kind, "json")
-        or (_has(kind, "dataclass") and _has(kind, "set", "frozenset"))
-        or any(field.exclude for field in kind.model_fields.values())
-    )
+def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
+    """Encode data that only its receiver validates, so that it gets the same objects.
 
+    Args:
+        data: anything, including models of any class.
+        keeps_types: false if the receiver reads a value and its plain form alike.
 
-def _without(
-    left_out: Sequence[tuple[str, Callable[[Any], bool]]], value: BaseModel
-) -> dict[str, Any]:
-    content = value.__dict__.copy()
-    for name, leave_out in left_out:
-        if leave_out(content[name]):
-            del content[name]
-    return content
-
-
-def _dumped(kind: type[BaseModel], value: BaseModel) -> Any:
-    # A `Json` field is read from text only: `round_trip` dumps it as text
-    content = value.model_dump(mode="python", round_trip=_has(kind, "json"))
-    return _in_order(content) if _has(kind, "set", "frozenset") else content
-
-
-@cache
-def _has(model: type[BaseModel], *types: str) -> bool:
-    return any(node.get("type") in types for node in _nodes(_schema(model)))
-
-
-def _in_order(value: Any) -> Any:
-    """Convert sets to lists with the same order in every process, so that retries are equal."""
-    if isinstance(value, dict):
-        return {key: _in_order(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_in_order(item) for item in value]
-    if isinstance(value, set | frozenset) and not _SAME_EVERYWHERE.issuperset(map(type, value)):
-        return sorted(value, key=_ENCODER.encode)
-    return value
-
-
-def _leaf(value: Any) -> Any:
-    """Convert a value that pydantic can write as text: a URL, a path, an address."""
-    if not isinstance(value, (*Secret, Iterator, complex, type)):
-        with suppress(PydanticSerializationError):
-            return to_jsonable_python(value)
-        with suppress(PydanticSchemaGenerationError, PydanticSerializationError):
-            return TypeAdapter(type(value)).dump_python(value, mode="json")
-    # Raises for other types; its message says what plain data is
-    return encode_secret(value)
-
-
-def _with_offsets(value: Any) -> Any:
-    """Convert times with a UTC offset to extensions, since a msgpack timestamp has none."""
-    if isinstance(value, datetime):
-        return with_extensions(value) if value.utcoffset() else value
-    if isinstance(value, BaseModel):
-        return _with_offsets(_fields(value))
-    if isinstance(value, dict):
-        return {key: _with_offsets(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return [_with_offsets(item) for item in value]
-    return value
-
-
-def _validator(schema: Any) -> SchemaValidator:
-    """A validator for this schema; pydantic's ready-made ones for its models have the old rules."""
-    options: dict[str, Any] = {"_use_prebuilt": False}
+    Raises:
+        ValueError: it cannot be stored, or a model in it would not arrive as it is.
+    """
     try:
-        return SchemaValidator(schema, **options)
-    except TypeError:
-        # Older releases of pydantic lack the option and always use the ready-made ones
-        return SchemaValidator(schema)
+        plain = encode_in_order(data)
+        if is_native(data) or not (keeps_types or any(is_record(one) for _, one in parts_of(data))):
+            return plain
+        form = TypedForm(lambda part: _instance(part, ()) if _needs_name(part) else None)
+        patch = patch_between(decode_plain(plain), form.of(data))
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    except (TypeError, OverflowError, UnicodeError) as error:
+        raise _not_stored(error) from None
+    return with_notes(plain, Notes(patch=patch, is_unchecked=True))
 
 
-def _timeless(schema: Any) -> Any:
-    """Copy a core schema without the rules that compare with the current time."""
-    if isinstance(schema, dict):
-        return {
-            key: part if key in _NO_SCHEMAS and _is_node(schema) else _timeless(part)
-            for key, part in schema.items()
-            if key != "now_op"
-        }
-    return [_timeless(part) for part in schema] if isinstance(schema, list) else schema
+class _Search:
+    """Looks for a payload that reads back as the value, trying the simplest ones first."""
+
+    def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
+        self._codec, self._value = codec, value
+        self._plain, self._notes = self._plain_form(encode), Notes()
+        # Why each payload failed, after the number of its faults; an error counts one more
+        self._problems: list[tuple[int, str]] = []
+        # The classes whose instances are stored with their names
+        self._named: set[type] = set()
+        # By the id of the part, which is kept so that its id is not used again
+        self._instances: dict[int, tuple[Any, Instance | None]] = {}
+
+    def run(self, *, shows_types: bool) -> tuple[bytes, Any]:
+        found = self._compare(lambda: self._plain, has_types=False)
+        self._notes.members = self._codec.members_note(found.differences if found else ())
+        is_same = found is not None and not found.differences
+        if not is_same or (shows_types and not is_native(self._codec.dump(self._value))):
+            self._notes.shows_types = shows_types
+            self._name(one.sent for one in (found.differences if found else ()))
+            if typed := self._with_patch():
+                found = typed
+            elif is_same:
+                self._notes.patch = None
+            else:
+                # Of equally good attempts, one with the value's types is nearer to the cause
+                attempts = [*self._problems[1:], *self._problems[:1]]
+                raise ValueError(min(attempts, key=itemgetter(0))[1])
+        assert found is not None
+        self._notes.fields_set = found.fields_set
+        if found.fields_set:
+            restore_fields_set(found.read, found.fields_set)
+        return with_notes(self._plain, self._notes), found.read
+
+    def _plain_form(self, encode: Callable[[Any], bytes]) -> bytes:
+        try:
+            return encode(self._value)
+        except (TypeError, ValueError, OverflowError) as error:
+            if not any(isinstance(part, Iterator) for _, part in parts_of(self._value)):
+                # Only its serializer may know how to write a class of the app
+                with suppress(Exception):
+                    return encode(self._codec.dump(self._value))
+                # pydantic cannot dump a set of models
+                with suppress(TypeError, ValueError, OverflowError):
+                    return encode(to_plain(TypedForm(lambda _: None).of(self._value)))
+            raise _not_stored(error) from None
+
+    def _with_patch(self) -> Comparison | None:
+        """Name as few classes as possible, since a class that is named cannot be renamed."""
+        found = self._with_any_form()
+        if found is None and self._name(part for _, part in parts_of(self._value)):
+            return self._with_any_form()
+        return found
+
+    def _with_any_form(self) -> Comparison | None:
+        for omits_unset, (dumps, dumps_all) in product((False, True), _USES_OF_SERIALIZERS):
+            form = TypedForm(self._instance_of, dumps_all=dumps_all, omits_unset=omits_unset)
+            while found := self._compare(partial(self._patched, form, dumps=dumps), has_types=True):
+                if not found.differences:
+                    return found
+                if not self._name(one.sent for one in found.differences):
+                    break
+        return None
+
+    def _patched(self, form: TypedForm, *, dumps: bool) -> bytes:
+        value = self._value
+        typed = form.of_dump(value, self._codec.dump(value)) if dumps else form.of(value)
+        self._notes.patch = patch_between(decode_plain(self._plain), typed)
+        return with_notes(self._plain, self._notes)
+
+    def _compare(self, payload: Callable[[], bytes], *, has_types: bool) -> Comparison | None:
+        """Read a payload back; None if that fails."""
+        try:
+            read = self._codec.decode(payload())
+            found = Comparison(self._value, read, self._has_class if has_types else None)
+        except ValidationError as error:
+            problem = describe(error) + why_unreadable(self._codec.model, "; ")
+            self._problems.append(
+                (error.error_count() + 1, f"it could not be read back: {problem}")
+            )
+        except RecursionError:
+            raise
+        except Exception as error:  # noqa: BLE001 - the app's validators may raise anything
+            problem = f"it could not be read back: {type(error).__name__}: {clipped(str(error))}"
+            self._problems.append((sys.maxsize, problem))
+        else:
+            if found.differences:
+                self._problems.append((len(found.differences), found.differences[0].describe()))
+            return found
+        return None
+
+    def _name(self, parts: Iterable[Any]) -> bool:
+        """Store the classes of these parts from now on; returns whether any of them is new."""
+        new = {type(part) for part in parts if self._can_name(part)} - self._named
+        self._named |= new
+        return bool(new)
+
+    def _has_class(self, part: Any) -> bool:
+        """Whether the payload says as much about the class of a part as a payload can."""
+        return type(part) in self._named or not _needs_name(part)
+
+    def _can_name(self, part: Any) -> bool:
+        is_root = part is self._value and type(part) is self._codec.annotation
+        return not is_root and _needs_name(part)
+
+    def _instance_of(self, part: Any) -> Instance | None:
+        if type(part) not in self._named or not self._can_name(part):
+            return None
+        if id(part) not in self._instances:
+            self._instances[id(part)] = part, _instance(part, self._codec.classes)
+        return self._instances[id(part)][1]
 
 
-def _failing_fast(schema: Any, extra: str = "") -> Any:
-    """Copy a core schema for `fail_fast_reader`; `extra` is the setting of the model around it."""
-    if isinstance(schema, list):
-        return [_failing_fast(part, extra) for part in schema]
-    if not isinstance(schema, dict):
-        return schema
-    if not _is_node(schema):
-        return {name: _failing_fast(part, extra) for name, part in schema.items()}
-    kind = schema["type"]
-    if kind == "model":
-        extra = schema["cls"].model_config.get("extra", "")
-    copy = {
-        key: part if key in _NO_SCHEMAS else _failing_fast(part, extra)
-        for key, part in schema.items()
-    }
-    if kind == "model-fields" and extra == "forbid":
-        aliases = [field.get("validation_alias") for field in schema["fields"].values()]
-        known = {name for _, name in parts_of(aliases) if isinstance(name, str)}
-        known.update(
-            schema["fields"], (one["property_name"] for one in schema.get("computed_fields", ()))
-        )
-        return no_info_before_validator_function(partial(_one_unknown, known), copy)
-    return copy | {"fail_fast": True} if kind in _COLLECTIONS else copy
+class _Reading:
+    """Reads one payload with its notes."""
 
+    def __init__(self, codec: Codec, validate: Callable[[Any], Any], *, is_new: bool) -> None:
+        self._codec, self._validate, self._is_new = codec, validate, is_new
+        self._is_unchecked = False
+        # Each value that was made from an `Instance`, with that instance, by the value's id
+        self._built: dict[int, tuple[Any, Instance]] = {}
 
-def _one_unknown(known: set[str], data: Any) -> Any:
-    if not isinstance(data, dict) or data.keys() <= known:
-        return data
-    first = next(name for name in data if name not in known)
-    return {name: data[name] for name in data if name in known or name == first}
+    def read(self, payload: bytes) -> Any:
+        notes = self._notes_of(payload)
+        self._is_unchecked = notes.is_unchecked
+        data = self._data_of(payload, notes)
+        if isinstance(data, self._codec.model):
+            return data
+        if notes.is_unchecked:
+            return self._validate_unchecked(data)
+        value = self._validate(data)
+        if notes.fields_set:
+            is_wrapped = self._codec.model is not self._codec.annotation
+            with self._checking_notes():
+                restore_fields_set(value.root if is_wrapped else value, notes.fields_set)
+        return value
 
+    def _validate_unchecked(self, data: Any) -> Any:
+        """Validate the sender's objects, and the plain form of each one that the model refuses.
 
-def _with_field(error: OverflowError | UnicodeEncodeError, value: Any) -> Exception:
-    for path, part in parts_of(value):
-        if len(path) > NESTING_MAX:
-            break
-        if isinstance(part, int) and not INT_MIN <= part <= INT_MAX:
-            return OverflowError(f"{field_name(path) or 'value'}: an integer must fit in 64 bits")
-        if isinstance(error, UnicodeEncodeError) and part is error.object:
-            error.reason += f", in {field_name(path) or 'value'}"
-            break
-    return error
-
-
-def _read_encoded(model: type[BaseModel], validate: Callable[..., Any], data: Any) -> BaseModel:
-    try:
-        return _read(model, validate, data, by_name=True)
-    except ValidationError:
-        # The form in which earlier versions stored root models
-        if issubclass(model, RootModel) and isinstance(data, dict) and data.keys() == {"root"}:
-            return _read(model, validate, data["root"], by_name=True)
-        raise
-
-
-def _read(
-    model: type[BaseModel], validate: Callable[..., Any], data: Any, *, by_name: bool | None = None
-) -> BaseModel:
-    """Validate, but accept the plain form of a type, and values that the model computes itself."""
-    # With None the model's own setting applies
-    names = {"by_alias": by_name, "by_name": by_name}
-    try:
-        return cast(BaseModel, validate(data, **names))
-    except ValidationError as error:
-        items = error.errors(include_url=False)
-        kinds = {_kind(item, model) for item in items}
-        if not kinds <= {_FLATTENED, _COMPUTED}:
-            real = [item for item in items if _kind(item, model) not in (_FLATTENED, _COMPUTED)]
-            raise _narrowed(error, real) from None
-    strict = False if _FLATTENED in kinds else None
-    extra = "ignore" if _COMPUTED in kinds else None
-    return cast(BaseModel, validate(data, strict=strict, extra=extra, **names))
-
-
-def _narrowed(error: ValidationError, items: Sequence[Any]) -> ValidationError:
-    """The error with only these of its parts, or unchanged if pydantic cannot construct them."""
-    try:
-        return ValidationError.from_exception_data(
-            error.title,
-            [
-                InitErrorDetails(
-                    type=one["type"], loc=one["loc"], input=one["input"], ctx=one.get("ctx", {})
+        For example, a `str` field takes a UUID as text, and a model takes the fields of another.
+        """
+        expected: set[type] = set()
+        while True:
+            try:
+                value = self._validate(_copied(data))
+            except Exception as error:
+                typed = _typed_parts(data)
+                errors = error.errors() if isinstance(error, ValidationError) else ()
+                refused = typed.keys() & {id(one["input"]) for one in errors}
+                if not typed:
+                    raise
+                if not refused and self._codec.tells_members_apart:
+                    expected |= {type(part) for part in typed.values() if is_record(part)}
+                data = self._flattened(data, refused or typed.keys())
+                continue
+            if refused := _converted_sets(data, value):
+                data = self._flattened(data, refused)
+                continue
+            expected = expected.intersection(self._codec.classes)
+            if expected and (lost := expected - {type(part) for _, part in parts_of(value)}):
+                raise self._error(
+                    f"a {lost.pop().__name__} in it would arrive as another class: send an "
+                    f"instance of {self._codec.model.__name__}"
                 )
-                for one in items
-            ],
+            return value
+
+    def _flattened(self, data: Any, ids: Collection[int]) -> Any:
+        def flatten(part: Any) -> Any:
+            if id(part) not in ids:
+                return part
+            if id(part) in self._built:
+                return self._content(self._built[id(part)][1])
+            if isinstance(part, set | frozenset):
+                return in_order(part)
+            return list(part) if isinstance(part, tuple) else to_plain(part)
+
+        return replaced(data, flatten)
+
+    def _data_of(self, payload: bytes, notes: Notes) -> Any:
+        with self._checking_notes():
+            return patched(decode_plain(payload), notes.patch, self._build)
+
+    @contextmanager
+    def _checking_notes(self) -> Iterator[None]:
+        try:
+            yield
+        except (LookupError, TypeError, AttributeError) as error:
+            raise self._error(f"its notes do not fit its data: {error!r}") from None
+
+    def _build(self, instance: Instance) -> Any:
+        kind = _class_of(instance, self._codec.classes)
+        is_declared = kind is not None and self._codec.declares(kind)
+        if kind is None and instance.is_required and not self._is_unchecked:
+            raise self._error(
+                f"it has an instance of {instance.module}.{instance.name}, and this process has no "
+                "such class: define it in a module that the app imports"
+            )
+        if kind is None or (self._is_unchecked and not is_declared and not self._codec.is_open):
+            return self._content(instance)
+        try:
+            value = codec_of(kind).decode(instance.payload, is_new=self._is_new and is_declared)
+        except ValidationError:
+            if is_declared or not self._is_unchecked:
+                raise
+            # The class has changed since, which need not concern the reader's own model
+            return self._content(instance)
+        self._built[id(value)] = value, instance
+        return value
+
+    def _content(self, instance: Instance) -> Any:
+        return self._data_of(instance.payload, self._notes_of(instance.payload))
+
+    def _notes_of(self, payload: bytes) -> Notes:
+        try:
+            return notes_of(payload)
+        except ValueError as error:
+            raise self._error(str(error)) from None
+
+    def _error(self, problem: str) -> ValidationError:
+        kind = PydanticCustomError("not_readable", "{problem}", {"problem": problem})
+        return ValidationError.from_exception_data(
+            self._codec.model.__name__, [{"type": kind, "loc": (), "input": None}]
         )
-    except (KeyError, TypeError):
-        return error
-
-
-def _kind(item: Any, model: type[BaseModel]) -> str:
-    if item["type"] in _NOT_PLAIN:
-        return _FLATTENED
-    computed = item["type"] == "extra_forbidden" and any(
-        item["loc"][-1] in cls.model_computed_fields for cls in _classes(model)
-    )
-    return _COMPUTED if computed else str(item["type"])
 
 
 @cache
-def _is_special(model: type[BaseModel]) -> bool:
-    """Whether `model_validate` may refuse the data that `encode_plain` writes for a model."""
-    return any(
-        "validation_alias" in node
-        or node.get("computed_fields")
-        or node.get("root_model")
-        or node.get("config", {}).get("strict")
-        or (node.get("strict") and node.get("type") not in _STRICT_IN_PLAIN_DATA)
-        for node in _nodes(_schema(model))
-    )
+def _codec_of_class(kind: type) -> Codec:
+    return Codec(kind)
+
+
+def _not_stored(error: Exception) -> ValueError:
+    return ValueError(f"{type(error).__name__}: {error}")
+
+
+def _needs_name(part: Any) -> bool:
+    """Whether a value's class would be lost, although pydantic can make an instance of it."""
+    return not is_kept(part) and _has_codec(type(part))  # type: ignore[arg-type]
 
 
 @cache
-def _classes(model: type[BaseModel]) -> tuple[type[BaseModel], ...]:
-    found = {node["cls"]: None for node in _nodes(_schema(model)) if node.get("type") == "model"}
-    return tuple({model: None, **found})
+def _has_codec(kind: type) -> bool:
+    try:
+        return codec_of(kind).model.__pydantic_complete__
+    except (PydanticUserError, TypeError, NameError):
+        return False
 
 
-@cache
-def _nested(model: type[BaseModel]) -> tuple[type[BaseModel], ...]:
-    return _classes(model)[1:]
-
-
-def _have_subclasses(models: Sequence[type[BaseModel]]) -> bool:
-    for model in models:  # noqa: SIM110 - runs for every input; a generator takes longer
-        if model.__subclasses__():
-            return True
-    return False
-
-
-def _holds_model(data: Any) -> bool:
-    if isinstance(data, dict):
-        data = list(data.values())
-    return (
-        any(map(_holds_model, data))
-        if isinstance(data, list | tuple)
-        else isinstance(data, BaseModel)
+def _instance(part: Any, declared: Collection[type]) -> Instance | None:
+    """Store a value with its class; None if it is no model and cannot be stored that way."""
+    kind = type(part)
+    try:
+        payload, _ = codec_of(kind).encode(part)
+    except ValueError as error:
+        if is_record(part):
+            raise ValueError(f"{kind.__name__}: {error}") from None
+        return None
+    # A client may have a subclass with methods of its own, which the deployment lacks
+    is_like_base = kind not in declared and any(
+        base in kind.__mro__
+        and issubclass(base, BaseModel)
+        and base.model_fields.keys() == kind.model_fields.keys()
+        for base in declared
     )
+    return Instance(kind.__module__, kind.__qualname__, payload, not is_like_base)
 
 
-def _schema(model: type[BaseModel]) -> Any:
-    if not model.__pydantic_complete__:
-        model.model_rebuild(raise_errors=False)
-    return model.__dict__.get("__pydantic_core_schema__")
+def _class_of(instance: Instance, declared: Iterable[type]) -> type | None:
+    """Find a class in its module, or else among the declared classes and their subclasses."""
+    found = class_named(instance.module, instance.name)
+    if isinstance(found, type) and _has_codec(found):
+        return found
+    classes = list(declared)
+    for kind in classes:
+        if (kind.__module__, kind.__qualname__) == (instance.module, instance.name):
+            return kind
+        if issubclass(kind, BaseModel) or is_dataclass(kind):
+            classes += kind.__subclasses__()
+    return None
 
 
-def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
-    if _is_node(schema):
-        yield schema
-        schema = [part for key, part in schema.items() if key not in _NO_SCHEMAS]
-    elif isinstance(schema, dict):
-        schema = list(schema.values())
-    if isinstance(schema, list | tuple):
-        for part in schema:
-            yield from _nodes(part)
+def _copied(data: Any) -> Any:
+    """Copy maps and lists, which a validator may change; everything else keeps its identity."""
+    if type(data) is dict:
+        return {key: _copied(part) for key, part in data.items()}
+    return [_copied(part) for part in data] if type(data) is list else data
 
 
-def _is_node(schema: Any) -> bool:
-    """Whether it is a schema and not a map of fields, whose names may be those in `_NO_SCHEMAS`."""
-    return isinstance(schema, dict) and isinstance(schema.get("type"), str)
+def _typed_parts(data: Any) -> dict[int, Any]:
+    """The parts of data that plain data has in another form, by their ids."""
+    found: dict[int, Any] = {}
+
+    def note(part: Any) -> Any:
+        is_plain_data = type(part) in SCALARS or type(part) in (dict, list, bytes, *Secret)
+        if not is_plain_data and not (isinstance(part, datetime) and part.tzinfo):
+            found[id(part)] = part
+        return part
+
+    replaced(data, note)
+    return found
 
 
-def _aliases(alias: Any) -> set[str]:
-    choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
-    return {choice for choice in choices if isinstance(choice, str)}
-
-
-def _difference(one: Any, other: Any, where: str) -> str:
-    """The path of the first difference between two plain values; "" if they are equal."""
-    if isinstance(one, dict) and isinstance(other, dict):
-        keys = [*one, *(key for key in other if key not in one)]
-        pairs = [(f"{where}.{key}", one.get(key, _ABSENT), other.get(key, _ABSENT)) for key in keys]
-    elif isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
-        pairs = [
-            (f"{where}.{number}", *pair) for number, pair in enumerate(zip(one, other, strict=True))
-        ]
-    else:
-        return "" if one == other or repr(one) == repr(other) else where.lstrip(".") or "the value"
-    return next((found for at, was, is_ in pairs if (found := _difference(was, is_, at))), "")
-
-
-# The functions of `_writer`, by model
-_WRITERS: Final[dict[type, Callable[[Any], Any]]] = {}
-_ENCODER = msgspec.msgpack.Encoder(enc_hook=_fields)
-_DECODER = msgspec.msgpack.Decoder(ext_hook=read_extension)
+def _converted_sets(data: Any, value: Any) -> set[int]:
+    """The ids of the sets that validation has made lists of, in an order of this process."""
+    sets = [part for part in _typed_parts(data).values() if isinstance(part, set | frozenset)]
+    kept = [
+        part for _, part in parts_of(value if sets else None) if isinstance(part, set | frozenset)
+    ]
+    return {id(one) for one in sets if one not in kept}

@@ -11,19 +11,24 @@ import codecs
 import io
 import json
 import math
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Iterator
 from decimal import Decimal
+from functools import cache
 from itertools import islice
 from typing import IO, Any, NamedTuple
 
 from pydantic import BaseModel
-from pydantic_core import PydanticCustomError, ValidationError, to_jsonable_python
+from pydantic_core import PydanticCustomError, SchemaSerializer, ValidationError, to_jsonable_python
+from pydantic_core.core_schema import plain_serializer_function_ser_schema
 
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.values.codec import fail_fast_reader, field_name, input_reader, parts_of
+from raytx.orchestrator.values.plain import field_name, parts_of
+from raytx.orchestrator.values.readers import fail_fast_reader, input_reader
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
+from raytx.orchestrator.values.schemas import NO_SCHEMAS, has_type, is_node, schema_of
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
@@ -40,6 +45,9 @@ _NUMBER_CHARS_MAX = 4_300
 _PARTS_LARGE = 1_000
 # How pydantic writes a secret in JSON
 _MASK = "**********"
+_AS_BASE64 = plain_serializer_function_ser_schema(
+    lambda content: b64encode(content).decode(), when_used="json"
+)
 _COMPRESSIONS = {
     b"\x1f\x8b": "gzip",
     b"BZh": "bzip2",
@@ -129,20 +137,21 @@ def with_shortest_numbers(data: Any) -> Any:
     return _with_floats(data, lambda part: type(part) is _Spelled)
 
 
-def json_form(value: BaseModel, *, reveal_secrets: bool = False) -> Any:
+def json_form(value: BaseModel, *, reveal_secrets: bool = False, base64: bool = False) -> Any:
     """Return a model as JSON data, with its aliases, JSON serializers and `ser_json_*` settings.
 
     Sets are sorted, so equal models give equal JSON in every process. Secrets are redacted unless
-    `reveal_secrets` is set. Raises ValueError if a value has no JSON form.
+    `reveal_secrets` is set. With `base64`, that is the form of `bytes` unless their model names
+    one. Raises ValueError if a value has no JSON form.
     """
     source = value.model_dump(by_alias=True, warnings=False)
-    return _merged(_dumped(value), source, _revealed if reveal_secrets else _hidden)
+    return _merged(_dumped(value, base64=base64), source, _revealed if reveal_secrets else _hidden)
 
 
 def redacted_form(value: BaseModel) -> Any:
     """Like `json_form`, for a terminal: whatever `redact` hides is hidden, also behind an alias."""
     source = value.model_dump(by_alias=False, warnings=False)
-    return _merged(_dumped(value), source, _redacted)
+    return _merged(_dumped(value, base64=True), source, _redacted)
 
 
 def compression_of(head: bytes) -> str:
@@ -215,8 +224,41 @@ def _with_floats(value: Any, is_chosen: Callable[[Any], bool]) -> Any:
     return float(value) if is_chosen(value) else value
 
 
-def _dumped(value: BaseModel) -> Any:
+def _dumped(value: BaseModel, *, base64: bool) -> Any:
+    if base64 and has_type(type(value), "bytes"):
+        return _base64_writer(type(value)).to_python(
+            value, mode="json", by_alias=True, warnings=False
+        )
     return value.model_dump(mode="json", by_alias=True, warnings=False)
+
+
+@cache
+def _base64_writer(model: type[BaseModel]) -> SchemaSerializer:
+    """A serializer for binary content, which fails in pydantic's own because that writes UTF-8."""
+    # pydantic's ready-made serializers for nested models would ignore the changed schema
+    options: dict[str, Any] = {"_use_prebuilt": False}
+    try:
+        return SchemaSerializer(_with_base64(schema_of(model)), **options)
+    except TypeError:
+        raise ValueError("this release of pydantic cannot write the model's bytes") from None
+
+
+def _with_base64(schema: Any, *, has_setting: bool = False) -> Any:
+    if isinstance(schema, list | tuple):
+        return type(schema)(_with_base64(part, has_setting=has_setting) for part in schema)
+    if not isinstance(schema, dict):
+        return schema
+    kind = schema["type"] if is_node(schema) else ""
+    if kind == "model":
+        has_setting = "ser_json_bytes" in schema["cls"].model_config
+    elif kind and "serialization" in schema:
+        return schema
+    if kind == "bytes" and not has_setting:
+        return schema | {"serialization": _AS_BASE64}
+    return {
+        key: part if kind and key in NO_SCHEMAS else _with_base64(part, has_setting=has_setting)
+        for key, part in schema.items()
+    }
 
 
 def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name: str = "") -> Any:

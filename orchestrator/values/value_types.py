@@ -32,13 +32,16 @@ Secret = (SecretStr, SecretBytes)
 _TEXT, _BYTES = 1, 2
 DATETIME: Final = 3
 _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID, _INT, _BYTEARRAY = range(4, 11)
-_TUPLE, _SET, _FROZENSET, _MAP, _ENUM, _WHOLE = range(11, 17)
+# Only earlier releases wrote `_WHOLE`, around a whole value whose parts have their types
+_TUPLE, _SET, _FROZENSET, _MAP, _ENUM, _WHOLE, _NOTED, _INSTANCE = range(11, 19)
 # The first byte of an extension whose length has four bytes; length, code and content follow
 BEGINS_EXACT: Final = b"\xc9"
+# The content of `_NOTED` is the length of the plain form in four bytes, that form, and the notes
+_CODE_AT, _CONTENT_AT, _LENGTH_BYTES = 5, 6, 4
 
 # The integers of msgpack
 INT_MIN, INT_MAX = -(2**63), 2**64 - 1
-_NATIVE = frozenset({type(None), bool, int, float, str, bytes})
+_NATIVE = frozenset({type(None), bool, int, float, str, bytes, Ext})
 # Options for ormsgpack: it raises for subclasses, enums, times, UUIDs, tuples and dataclasses, and
 # does not convert them
 NATIVE_ONLY: Final = (
@@ -52,6 +55,16 @@ NATIVE_ONLY: Final = (
 
 # How msgpack begins bytes of up to 255, up to 65,535 and more bytes
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
+
+
+class Instance(msgspec.Struct, frozen=True, eq=False):
+    """A part of a value with the name of its class, where validation would not find that class."""
+
+    module: str
+    name: str
+    payload: bytes
+    # A reader that lacks the class must fail, and not validate the fields as another class
+    is_required: bool
 
 
 def encode_secret(value: Any) -> Ext:
@@ -95,10 +108,47 @@ def with_extensions(value: Any) -> Any:
     return _write_instance(value)
 
 
-def encode_with_types(value: Any) -> bytes:
-    """Msgpack that keeps all types and begins with `BEGINS_EXACT`; raises as `with_extensions`."""
-    content = _pack(with_extensions(value))
-    return BEGINS_EXACT + len(content).to_bytes(4, "big") + bytes([_WHOLE]) + content
+def is_kept(value: Any) -> bool:
+    """Whether `with_extensions` keeps the class of a value."""
+    kind = type(value)
+    if isinstance(value, Enum):
+        return class_named(kind.__module__, kind.__qualname__) is kind
+    return kind in _NATIVE or kind in _WRITERS or kind in Secret
+
+
+def set_extension(kind: type, items: Iterable[Any]) -> Any:
+    """Store a set, in a fixed order, from items that have their extensions."""
+    ordered = sorted(items, key=_pack)
+    content = _pack(ordered)
+    try:
+        set(_unpack(content))
+    except TypeError:
+        # Models have become maps, which no set can hold
+        return ordered
+    return Ext(_SET if issubclass(kind, set) else _FROZENSET, content)
+
+
+def map_extension(pairs: list[tuple[Any, Any]]) -> Any:
+    """Store a map, from keys and values that have their extensions."""
+    # An extension cannot be a key
+    if any(isinstance(key, Ext) for key, _ in pairs):
+        return Ext(_MAP, _pack(pairs))
+    return dict(pairs)
+
+
+def join_notes(plain: bytes, notes: bytes) -> bytes:
+    """Make one payload of a plain form and its notes; decoders read it as the plain form."""
+    content = len(plain).to_bytes(_LENGTH_BYTES, "big") + plain + notes
+    return BEGINS_EXACT + len(content).to_bytes(_LENGTH_BYTES, "big") + bytes([_NOTED]) + content
+
+
+def has_notes(payload: bytes) -> bool:
+    return payload.startswith(BEGINS_EXACT) and payload[_CODE_AT:_CONTENT_AT] == bytes([_NOTED])
+
+
+def split_notes(payload: bytes) -> tuple[bytes, bytes]:
+    """Return the plain form in a payload, and its notes; b"" if it has none."""
+    return _split(payload[_CONTENT_AT:]) if has_notes(payload) else (payload, b"")
 
 
 def read_extension(code: int, data: memoryview) -> Any:
@@ -171,17 +221,15 @@ def _write_time(value: time) -> Any:
 
 
 def _write_map(value: Mapping[Any, Any]) -> Any:
-    pairs = [(with_extensions(key), with_extensions(item)) for key, item in value.items()]
-    # An extension cannot be a key
-    if any(isinstance(key, Ext) for key, _ in pairs):
-        return Ext(_MAP, _pack(pairs))
-    return dict(pairs)
+    return map_extension(
+        [(with_extensions(key), with_extensions(item)) for key, item in value.items()]
+    )
 
 
 def _write_enum(value: Enum) -> Any:
     """Store the member's class and value; a reader without the class gets the value."""
     kind = type(value)
-    if _class_named(kind.__module__, kind.__qualname__) is not kind:
+    if class_named(kind.__module__, kind.__qualname__) is not kind:
         if isinstance(value, str | int):
             # The member is equal to its value
             return value.value
@@ -194,7 +242,7 @@ def _write_enum(value: Enum) -> Any:
 
 def _read_enum(data: bytes) -> Any:
     module, name, value = _unpack(data)
-    kind = _class_named(module, name)
+    kind = class_named(module, name)
     try:
         return kind(value) if isinstance(kind, type) and issubclass(kind, Enum) else value
     except ValueError:
@@ -202,12 +250,17 @@ def _read_enum(data: bytes) -> Any:
         return value
 
 
-def _class_named(module: str, name: str) -> Any:
+def class_named(module: str, name: str) -> Any:
     """Find a class in the modules that are loaded: data must not cause an import."""
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, part, None)
     return found
+
+
+def _split(content: bytes) -> tuple[bytes, bytes]:
+    end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "big")
+    return content[_LENGTH_BYTES:end], content[end:]
 
 
 def _items(code: int) -> Callable[[Iterable[Any]], Ext]:
@@ -237,6 +290,7 @@ _WRITERS: Final[Mapping[type, Callable[[Any], Any]]] = {
     tuple: _items(_TUPLE),
     set: _items(_SET),
     frozenset: _items(_FROZENSET),
+    Instance: lambda value: Ext(_INSTANCE, _pack(msgspec.structs.astuple(value))),
 }
 _READERS: Final[Mapping[int, Callable[[bytes], Any]]] = {
     _TEXT: lambda data: SecretStr(data.decode()),
@@ -255,4 +309,8 @@ _READERS: Final[Mapping[int, Callable[[bytes], Any]]] = {
     _MAP: lambda data: dict(_unpack(data)),
     _ENUM: _read_enum,
     _WHOLE: _unpack,
+    _NOTED: lambda data: _unpack(_split(data)[0]),
+    _INSTANCE: lambda data: Instance(
+        *msgspec.msgpack.decode(data, type=tuple[str, str, bytes, bool])
+    ),
 }

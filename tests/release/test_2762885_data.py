@@ -19,12 +19,21 @@ from release.reading import OF_2762885, contents, expected, folder, raytx, unpac
 from release.test_formats import WAIT_S, lost
 
 SEEN = {
-    "failed_gather": "fallback ann gift", "timeout_beside_refusal": "after-E_TIMEOUT ann gift",
-    "refusal": "SOLD_OUT reserve second-choice ann gift", "step_timeout": "E_TIMEOUT ann gift",
+    "failed_gather": "fallback ann gift",
+    "timeout_beside_refusal": "after-E_TIMEOUT ann gift",
+    "refusal": "SOLD_OUT reserve second-choice ann gift",
+    "step_timeout": "E_TIMEOUT ann gift",
     "branches": "school-ada-0+school-ada-1+school-ada-2 school-bo-0 school-cy-0+school-cy-1 school ann gift",
-    "shared_context": "di-left+ed-right ed-left+ed-right ed-last ann gift", "early_event": "ann early gift",
-    "wait_timeout": "E_WAIT_TIMEOUT reminder ann gift", "one_event_twice": "once once ann gift", "items": "first second ann gift",
-    "timer": "drying True gift", "parked": "kept paid gift", "locked": "sunrise gift", "values": "paid ann"}
+    "shared_context": "di-left+ed-right ed-left+ed-right ed-last ann gift",
+    "early_event": "ann early gift",
+    "wait_timeout": "E_WAIT_TIMEOUT reminder ann gift",
+    "one_event_twice": "once once ann gift",
+    "items": "first second ann gift",
+    "timer": "drying True gift",
+    "parked": "kept paid gift",
+    "locked": "sunrise gift",
+    "values": "paid ann",
+}
 
 
 @pytest.fixture(params=OF_2762885)
@@ -45,22 +54,38 @@ def data(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 def test_the_data_holds_sleepers_an_abandoned_hold_and_a_parked_flow(name: str) -> None:
     found = expected(name)["found"]
     rows, shown = ({one["key"]: one for one in found[part]} for part in ("transactions", "shown"))
-    assert {key for key, row in rows.items() if row["sleeping"]} == {*gallery_orders.AWAIT_APPROVAL, "timer"}
+    assert {key for key, row in rows.items() if row["sleeping"]} == {
+        *gallery_orders.AWAIT_APPROVAL,
+        "timer",
+    }
     assert (rows["parked"]["parked"], rows["locked"]["state"]) == (True, "committing")
-    assert [step["state"] for step in shown["failed_gather"]["steps"]] == ["PREPARED", "REFUSED", "PREPARED"]
-    assert [stage["wait"]["item"] for stage in shown["one_event_twice"]["flow"]["stages"]] == ["deposit", "deposit", ""]
+    assert [step["state"] for step in shown["failed_gather"]["steps"]] == [
+        "PREPARED",
+        "REFUSED",
+        "PREPARED",
+    ]
+    assert [stage["wait"]["item"] for stage in shown["one_event_twice"]["flow"]["stages"]] == [
+        "deposit",
+        "deposit",
+        "",
+    ]
 
 
 def test_the_flows_replay_and_finish_as_in_that_release(head: None, name: str, data: Path) -> None:
     then = expected(name)
     with running(data, "release.gallery:app") as client:
         answers = gallery_orders.finish(client, data)
-        values = {key: gallery_orders.submit(client, key).outcome(WAIT_S).value for key in gallery_orders.KEYS}
+        values = {
+            key: gallery_orders.submit(client, key).outcome(WAIT_S).value
+            for key in gallery_orders.KEYS
+        }
         again = client.submit("sell", {"story": "locked"}).outcome(WAIT_S)
     assert {key: " ".join(value.seen) for key, value in values.items()} == SEEN
     assert values["values"] == Receipt(seen=["paid", "ann"], details=EVENT_DETAILS)
     assert (again.code, again.message) == ("TAKEN", "sunrise is taken")
-    assert lost(then["answers"], answers) == []
+    # That release ignored the aliases of a value with a union and a decimal
+    assert lost(then["answers"], answers) == ["/values/body/value/details/buyer_name is gone"]
+    assert answers["values"]["body"]["value"]["details"]["buyerName"] == "Zoë"
     # Nothing is still held, and no abandoned step has committed
     assert answers["query"] == then["answers"]["query"]
     audit = raytx(data, "audit")

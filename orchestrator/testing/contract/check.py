@@ -54,7 +54,6 @@ from raytx.orchestrator.testing.contract.rules import (
     sample_queries,
     takes_snapshots,
 )
-from raytx.orchestrator.values.codec import check_unchanged
 
 if TYPE_CHECKING:
     from raytx.orchestrator.testing.scratch_database import ScratchDatabase
@@ -289,14 +288,7 @@ def _answer_name(reply: Reply) -> str:
 
 def _sent(saga: Saga, given: BaseModel) -> BaseModel:
     """Encode and decode an input, as it is before a shard reads it."""
-    read = saga.decode_input(saga.encode_input(given))
-    try:
-        check_unchanged(given, read)
-    except ValueError as error:
-        raise DefiniteError(
-            ErrorCode.SAGA_DEFINITION, f"saga {saga.name!r}: its input: {error}"
-        ) from None
-    return read
+    return saga.decode_input(saga.encode_input(given))
 
 
 class _Held(NamedTuple):

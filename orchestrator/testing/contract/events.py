@@ -10,6 +10,7 @@ from typing import Any
 from raytx.orchestrator.core.tx import Event
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.testing.simulation.workload import sample_bodies
+from raytx.orchestrator.values.notes import same_content
 
 BODIES_MAX = 12
 HOW_TO_GIVE_EXAMPLES = (
@@ -40,7 +41,9 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
     for variant in _variants(first, schema, schema.get("$defs", {})):
         # A validator may forbid the combination
         with suppress(DefiniteError):
-            bodies.append(event.encode(variant))
+            body = event.encode(variant)
+            if not any(same_content(body, other) for other in bodies):
+                bodies.append(body)
     return list(dict.fromkeys(bodies))[:BODIES_MAX]
 
 

@@ -22,6 +22,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
 from raytx.orchestrator.testing.simulation.workload import Signal, sample_bodies
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.values.notes import same_content
 
 _REACTIONS = ("once", "once", "twice", "another body", "at the timeout", "late", "cancel")
 
@@ -148,9 +149,10 @@ class _Waits:
     def judge(self, signal: Signal, code: str) -> str:
         name = (signal.event, signal.item)
         body = self._bodies.get(name)
-        if not code and body != signal.body:
+        is_stored = body is not None and same_content(body, signal.body)
+        if not code and not is_stored:
             return "was accepted, but the log does not have it"
-        if code == ErrorCode.EVENT_CONFLICT and body in (None, signal.body):
+        if code == ErrorCode.EVENT_CONFLICT and (body is None or is_stored):
             return "got a conflict, but the log has no other body"
         if code == ErrorCode.TOO_LATE and body is not None and name not in self._timed_out:
             return "was refused as too late, although the log has an event of that name"

@@ -23,6 +23,7 @@ from raytx.orchestrator.core.saga import decode_plain, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.notes import decode_with_types, without_notes
 
 
 class Size(Enum):
@@ -86,14 +87,15 @@ class Quotes(Service):
         return QUOTES[request.which][0]
 
     def commit_make(self, state: State, request: Ask, result: Quote) -> None:
-        assert repr(result) == repr(QUOTES[request.which][0])
+        sent = QUOTES[request.which][0]
+        # Equal sets may print in different orders
+        assert (result, sorted(repr(result))) == (sent, sorted(repr(sent)))
 
     def rollback_make(self, state: State, request: Ask, result: Quote) -> None:
         self.commit_make(state, request, result)
 
 
-# The order of a set is nobody's
-@pytest.mark.parametrize("which", [name for name in QUOTES if name != "names"])
+@pytest.mark.parametrize("which", QUOTES)
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_result_comes_back_with_its_types_and_is_told_as_plain_data(
@@ -133,6 +135,6 @@ def test_the_bench_does_the_same() -> None:
 def test_plain_data_is_stored_as_ever() -> None:
     quote, plain = QUOTES["plain"]
     payload, back = codec_of(Quote).encode(quote)
-    assert (payload, back) == (encode_plain(plain), quote)
-    names, _ = codec_of(Quote).encode(QUOTES["names"][0])
-    assert Quote.model_validate(decode_plain(names)) == QUOTES["names"][0]
+    assert (without_notes(payload), back) == (encode_plain(plain), quote)
+    names, _ = codec_of(Quote).encode(QUOTES["names"][0], shows_types=True)
+    assert Quote.model_validate(decode_with_types(names)) == QUOTES["names"][0]

@@ -364,11 +364,7 @@ def changed(model, **fields):
 
 
 LOST = [
-    (Order, Order(lines=[Line(sku="a"), GiftLine(sku="b", text="love")]), "lines.1.text"),
-    (Order, GiftOrder(lines=[], wrapped=True), "wrapped"),
-    (Euro, Euro(price=1), "price: Input should be a valid decimal"),
     (Growing, Growing(price=100), "price"),
-    (Told, Told(a=1), "Input should be a valid dictionary"),
     (Pair, changed(Pair(low=1, high=2), low=3), "low is above high"),
     (Line, changed(Line(sku="a"), sku=5), "sku: Input should be a valid string"),
     (Hidden, Hidden(row=1), "Hidden.row is excluded and required: give it a default"),
@@ -376,6 +372,21 @@ LOST = [
     (Line, Line.model_construct(), "sku: Field required"),
     (Line, changed(Line(sku="a"), sku=object()), "object is not plain data"),
 ]
+
+
+@pytest.mark.parametrize(
+    ("model", "value"),
+    [
+        (Order, Order(lines=[Line(sku="a"), GiftLine(sku="b", text="love")])),
+        (Order, GiftOrder(lines=[], wrapped=True)),
+        (Euro, Euro(price=1)),
+        (Told, Told(a=1)),
+    ],
+)
+def test_a_subclass_or_a_one_way_serializer_loses_nothing_of_a_result(model, value):
+    bench = ServiceBench(service_of(model, value))
+    bench.done("t1", "make", {"number": 1})
+    assert bench.service.given == value
 
 
 @pytest.mark.parametrize(("model", "value", "told"), LOST)
@@ -395,25 +406,20 @@ def test_a_result_that_would_not_come_back_is_a_no(tmp_path, model, value, told)
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    "given",
     [
-        (Order(lines=[GiftLine(sku="b", text="love")]), "lines.0.text"),
-        ({"lines": [{"sku": "a"}, GiftLine(sku="b", text="love")]}, "lines.1.text"),
-        (GiftOrder(lines=[], wrapped=True), "wrapped"),
+        Order(lines=[GiftLine(sku="b", text="love")]),
+        {"lines": [{"sku": "a"}, GiftLine(sku="b", text="love")]},
+        GiftOrder(lines=[], wrapped=True),
     ],
 )
-def test_an_input_of_which_something_would_be_lost_is_refused(given, told):
+def test_an_input_keeps_its_subclasses(given):
     saga = Saga(
         name="make",
         input=Order,
         steps=[Step(name="make", service="desk", request=dict, compensation="stop")],
     )
-    with pytest.raises(DefiniteError, match="E_INVALID_INPUT") as caught:
-        saga.encode_input(given)
-    assert told in caught.value.message
-    assert saga.decode_input(saga.encode_input(Order(lines=[Line(sku="a")]))).lines == [
-        Line(sku="a")
-    ]
+    assert saga.decode_input(saga.encode_input(given)) == Order.model_validate(given)
 
 
 def test_a_strict_model_stays_strict():
@@ -500,9 +506,7 @@ def test_an_input_that_every_reading_changes_is_found_by_the_contract_check():
         example=lambda number: {"price": number},
         steps=[Step(name="make", service="desk", request=lambda _: {}, compensation="stop")],
     )
-    with pytest.raises(
-        DefiniteError, match=r"saga 'grow': its input: price: it cannot be read back as it is"
-    ):
+    with pytest.raises(DefiniteError, match=r"grow: price: it cannot be read back as it is"):
         check_app(App([service], [saga]))
 
 

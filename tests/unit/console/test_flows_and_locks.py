@@ -252,8 +252,9 @@ def test_without_a_business_key_the_idempotency_key_is_shown(tmp_path, address):
 
 
 def test_a_nested_model_is_entered_as_json(site):
+    """The form leaves out optional fields, so that they keep their defaults and stay unset."""
     page = text_of(read(site, f"/transactions/{SLEEPING}/events/packed"))
-    assert '{ "labels": [ { "tracking": "" } ], "insured": true }' in page
+    assert '{ "labels": [ {} ] }' in page
     for body, error in (('{"labels": [', "line 1"), ('{"labels": [3]}', "labels.0"), ("", "JSON")):
         answer = send(site, SLEEPING, "packed", {}, body=body)
         assert (answer.status_code, site.link.signals) == (400, [])

@@ -57,14 +57,14 @@ async def test_a_lookup_finds_the_saga_whose_model_the_result_has(client):
 
 @pytest.mark.parametrize("stored", [{"amount": "5", "lasts": "PT60S", "removed": 1}, {"sum": 5}])
 def test_a_result_of_an_edited_model_loses_nothing(stored):
-    assert json_value([till.Paid], stored) == stored
+    assert json_value([till.Paid], encode_plain(stored)) == stored
 
 
 def test_bytes_without_a_json_setting_stay_plain_data():
     class Signed(BaseModel):
         signature: bytes
 
-    assert json_value([Signed], {"signature": b"text"}) == {"signature": b"text"}
+    assert json_value([Signed], encode_plain({"signature": b"text"})) == {"signature": b"text"}
 
 
 async def test_a_long_field_name_is_not_repeated(client):

@@ -54,7 +54,7 @@ def refused(saga, data, match):
 
 def test_an_order_survives_the_wire():
     payload = place_order.encode_input(order())
-    assert encode_plain(place_order.decode_input(payload)) == payload
+    assert place_order.encode_input(place_order.decode_input(payload)) == payload
     assert place_order.business_key(place_order.decode_input(payload)) == "o1"
 
 

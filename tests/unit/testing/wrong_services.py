@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import uuid4
 
-from pydantic import BaseModel, field_serializer
+from pydantic import BaseModel, field_validator
 
 from raytx.actors.service import NotYet, Refused, Service, State
 
@@ -292,13 +292,14 @@ class LosesANote(KeepsAValue):
 class Priced(BaseModel):
     price: Decimal
 
-    @field_serializer("price")
-    def _with_currency(self, price: Decimal) -> str:
-        return f"{price} EUR"
+    @field_validator("price")
+    @classmethod
+    def _with_tax(cls, price: Decimal) -> Decimal:
+        return price * Decimal("1.19")
 
 
 class CannotReadItsVote(Service):
-    """Its vote could not be decoded any more, so it could neither commit nor roll back."""
+    """Decoding its vote adds the tax again, so commit and rollback would get another price."""
 
     name = "priced"
 

@@ -1,0 +1,66 @@
+"""Reads the signatures and annotations of an app's functions, alike on every version of Python."""
+
+import inspect
+import sys
+import types
+import typing
+from collections.abc import Callable
+from typing import Any
+
+import typing_extensions
+
+# They are one class or two, depending on the versions
+_ALIASES = tuple(
+    module.TypeAliasType
+    for module in (typing, typing_extensions)
+    if hasattr(module, "TypeAliasType")
+)
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    _DEFERRED: dict[str, Any] = {"annotation_format": Format.FORWARDREF}
+else:
+    _DEFERRED: dict[str, Any] = {}
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, which since Python 3.14 raises for a name that is not defined."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, **_DEFERRED)
+
+
+def resolved(annotation: Any, names: dict[str, Any], *, include_extras: bool = False) -> Any:
+    """Evaluate the text in one annotation; raises NameError for a name that is not defined."""
+    holder = types.SimpleNamespace(__annotations__={"it": annotation})
+    return typing.get_type_hints(holder, names, include_extras=include_extras)["it"]
+
+
+def without_aliases(annotation: Any) -> Any:
+    """Replace an alias from a `type` statement by its value, also in the members of a union."""
+    if is_union(annotation):
+        members = tuple(map(without_aliases, typing.get_args(annotation)))
+        return typing.Union[members]  # noqa: UP007 - the members are in a tuple
+    alias: Any = typing.get_origin(annotation) or annotation
+    if not isinstance(alias, _ALIASES):
+        return annotation
+    alias = typing.cast("Any", alias)
+    module = sys.modules.get(alias.__module__)
+    value = resolved(alias.__value__, vars(module) if module else {})
+    arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+    return without_aliases(_substituted(value, arguments))
+
+
+def is_union(annotation: Any) -> bool:
+    return typing.get_origin(annotation) in (typing.Union, types.UnionType)
+
+
+def _substituted(value: Any, arguments: dict[Any, Any]) -> Any:
+    """Put types in the place of type variables; `typing` leaves them in a generic model."""
+    if not arguments or isinstance(value, typing.TypeVar):
+        return arguments.get(value, value) if arguments else value
+    if is_union(value):
+        members = tuple(_substituted(one, arguments) for one in typing.get_args(value))
+        return typing.Union[members]  # noqa: UP007 - the members are in a tuple
+    generic = getattr(value, "__pydantic_generic_metadata__", {})
+    parameters = generic.get("parameters") or getattr(value, "__parameters__", ())
+    return value[tuple(arguments.get(one, one) for one in parameters)] if parameters else value

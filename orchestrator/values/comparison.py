@@ -1,0 +1,213 @@
+"""Compares a value with its copy after storage, by value and by class."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from datetime import datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cache
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel
+
+from raytx.orchestrator.values.plain import SCALARS, encode_in_order, field_name, to_plain
+from raytx.orchestrator.values.value_types import is_kept
+
+# The models in a value whose `model_fields_set` differs after reading, as a tree. Its keys are
+# field names and positions. Under None, a model has the names to remove and the names to add
+FieldsSet = dict[str | int | None, Any]
+
+
+class Difference(NamedTuple):
+    """A part of a value that came back as another value, or with another class."""
+
+    path: tuple[Any, ...]
+    sent: Any
+    read: Any
+
+    def describe(self) -> str:
+        """Name the field and the remedy, but not the value, which may be a secret."""
+        where, sent, read = field_name(self.path) or "the value", type(self.sent), type(self.read)
+        if sent is not read:
+            return (
+                f"{where}: it cannot be read back as it is, because its {sent.__name__} would "
+                f"arrive as {read.__name__}: declare that type in the model, and define it at the "
+                "top level of a module"
+            )
+        return (
+            f"{where}: it cannot be read back as it is, because validating it again changes it: "
+            "make its validator accept its own result, or add a serializer that undoes the change"
+        )
+
+
+class Comparison:
+    """The differences between a value and its copy.
+
+    Excluded fields and private attributes are no part of a value.
+
+    Args:
+        has_class: given if the copy was validated from data with the value's types; says whether
+            that data had the class of a part. Another class is then the choice of a validator, as
+            when the default 0 becomes a `Decimal`, or the base of a class that cannot be stored.
+            Neither is a difference as long as the value is the same.
+    """
+
+    def __init__(
+        self, sent: Any, read: Any, has_class: Callable[[Any], bool] | None = None
+    ) -> None:
+        self.read, self._has_class = read, has_class
+        self._path: list[Any] = []
+        self.differences: list[Difference] = []
+        self.fields_set = self._compare(sent, read)
+
+    def _compare(self, sent: Any, read: Any) -> FieldsSet:
+        if type(sent) is not type(read) and not self._may_become(sent, read):
+            return self._differs(sent, read)
+        if is_record(sent):
+            return self._records(sent, read)
+        if isinstance(sent, dict):
+            return self._maps(sent, read) if isinstance(read, dict) else {}
+        if isinstance(sent, _COLLECTIONS) and isinstance(read, _COLLECTIONS):
+            return self._collections(sent, read)
+        if _is_equal(sent, read) or (type(sent) is not type(read) and _is_converted(sent, read)):
+            return {}
+        return self._differs(sent, read)
+
+    def _may_become(self, sent: Any, read: Any) -> bool:
+        if self._has_class is None or is_record(sent) or not self._has_class(sent):
+            return False
+        if isinstance(sent, dict) and not isinstance(read, dict) and not is_record(read):
+            return False
+        return is_kept(sent) or isinstance(sent, type(read))
+
+    def _records(self, sent: Any, read: Any) -> FieldsSet:
+        ours, theirs = fields_of(sent), fields_of(read)
+        if ours.keys() != theirs.keys():
+            # A declared field that `model_construct` has left out may get its default
+            declared = _field_names(type(sent)) or ()  # type: ignore[arg-type]
+            for name in sorted(ours.keys() ^ theirs.keys()):
+                if name in ours or name not in declared:
+                    parts = ours.pop(name, None), theirs.get(name)
+                    self.differences.append(Difference((*self._path, name), *parts))
+        found = self._parts((name, name, part, theirs[name]) for name, part in ours.items())
+        if isinstance(sent, BaseModel):
+            was_set, is_set = sent.__pydantic_fields_set__, read.__pydantic_fields_set__
+            if was_set != is_set:
+                found[None] = [sorted(is_set - was_set), sorted((was_set - is_set) & ours.keys())]
+        return found
+
+    def _maps(self, sent: dict[Any, Any], read: dict[Any, Any]) -> FieldsSet:
+        if len(sent) != len(read):
+            return self._differs(sent, read)
+        # A `TypedDict` comes back in the order of its declaration
+        keys = {key: key for key in sent}
+        ours = [keys[key] for key in read] if keys.keys() == read.keys() else list(sent)
+        self._parts((0, one, one, other) for one, other in zip(ours, read, strict=True))
+        pairs = enumerate(zip(ours, read.values(), strict=True))
+        return self._parts((position, key, sent[key], part) for position, (key, part) in pairs)
+
+    def _collections(self, sent: Any, read: Any) -> FieldsSet:
+        if len(sent) != len(read):
+            return self._differs(sent, read)
+        if isinstance(sent, set | frozenset) or isinstance(read, set | frozenset):
+            sent, read = _sorted(sent), _sorted(read)
+        positions = range(len(sent))
+        return self._parts(zip(positions, positions, sent, read, strict=True))
+
+    def _parts(self, parts: Iterable[tuple[str | int, Any, Any, Any]]) -> FieldsSet:
+        """Compare pairs of parts; each has its key in `FieldsSet`, and its name for messages."""
+        found: FieldsSet = {}
+        for key, name, sent, read in parts:
+            kind = type(sent)
+            if kind in SCALARS and kind is type(read) and sent == read:
+                continue
+            self._path.append(name)
+            if below := self._compare(sent, read):
+                found[key] = below
+            self._path.pop()
+        return found
+
+    def _differs(self, sent: Any, read: Any) -> FieldsSet:
+        self.differences.append(Difference(tuple(self._path), sent, read))
+        return {}
+
+
+def restore_fields_set(value: Any, tree: FieldsSet) -> None:
+    """Give the models in a value that was just read the `model_fields_set` that they had."""
+    if is_record(value):
+        parts: Mapping[Any, Any] = fields_of(value)
+    elif isinstance(value, set | frozenset):
+        parts = dict(enumerate(_sorted(value)))
+    elif isinstance(value, (dict, *_COLLECTIONS)):
+        parts = dict(enumerate(value.values() if isinstance(value, dict) else value))
+    else:
+        # The model has changed since the value was stored
+        return
+    for key, below in tree.items():
+        if key is None and isinstance(value, BaseModel):
+            removed, added = below
+            names = value.__pydantic_fields_set__.difference(removed) | (parts.keys() & added)
+            object.__setattr__(value, "__pydantic_fields_set__", names)
+        elif key in parts:
+            restore_fields_set(parts[key], below)
+
+
+def is_record(value: Any) -> bool:
+    """Whether a value is an instance of a model or of a dataclass."""
+    return _field_names(type(value)) is not None  # type: ignore[arg-type]
+
+
+def fields_of(record: Any) -> dict[str, Any]:
+    """The fields of a model or dataclass, with extra fields and without excluded ones."""
+    names = _field_names(type(record)) or ()  # type: ignore[arg-type]
+    if not isinstance(record, BaseModel):
+        return {name: getattr(record, name) for name in names if hasattr(record, name)}
+    content = record.__dict__
+    found = {name: content[name] for name in names if name in content}
+    return found | extra if (extra := record.__pydantic_extra__) else found
+
+
+@cache
+def _field_names(kind: type) -> tuple[str, ...] | None:
+    if issubclass(kind, BaseModel):
+        return tuple(name for name, field in kind.model_fields.items() if not field.exclude)
+    return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else None
+
+
+def _sorted(items: Iterable[Any]) -> list[Any]:
+    # Members with the same plain form, such as a charge and a refund, differ in their class
+    return sorted(items, key=lambda item: (encode_in_order(item), type(item).__name__))
+
+
+def _is_equal(sent: Any, read: Any) -> bool:
+    if isinstance(sent, datetime | time) and isinstance(read, datetime | time):
+        # `==` ignores the offset, and is false for a time in the hour that a zone repeats
+        return sent.isoformat() == read.isoformat()
+    if isinstance(sent, Decimal | float) and type(sent) is type(read):
+        # This tells 1.50 from 1.5, and finds NaN equal to itself
+        return str(sent) == str(read)
+    if hasattr(sent, "tolist") and hasattr(read, "tolist"):
+        return repr(sent.tolist()) == repr(read.tolist())
+    has_equality = any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
+    if not has_equality and not isinstance(sent, Enum | type):
+        return type(sent) is type(read) and not (
+            Comparison(sent.__getstate__(), read.__getstate__()).differences
+        )
+    return bool(sent == read)
+
+
+def _is_converted(sent: Any, read: Any) -> bool:
+    """Whether a validator has only given a value its declared type, as an enum's for its text."""
+    if isinstance(sent, str | bytes) and type(read) not in SCALARS:
+        # It was parsed, as a URL, a time or a secret is
+        return True
+    if isinstance(read, timedelta) and isinstance(sent, int | float):
+        return read.total_seconds() == sent
+    with suppress(TypeError, ValueError, OverflowError):
+        return bool(to_plain(sent) == to_plain(read) or str(sent) == str(read))
+    return False
+
+
+_COLLECTIONS = (list, tuple, set, frozenset, deque)

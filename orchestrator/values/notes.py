@@ -1,0 +1,255 @@
+"""Notes that are stored beside the plain form of a value, with everything that this form loses.
+
+Only a reader that makes a model of the value uses them. They are no part of any fingerprint.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from pydantic import BaseModel, RootModel
+
+from raytx.orchestrator.values.comparison import fields_of, is_record
+from raytx.orchestrator.values.plain import SCALARS, decode_plain, to_plain
+from raytx.orchestrator.values.schemas import converting_fields
+from raytx.orchestrator.values.value_types import (
+    BEGINS_EXACT,
+    Instance,
+    join_notes,
+    map_extension,
+    read_extension,
+    set_extension,
+    split_notes,
+    with_extensions,
+)
+
+
+class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The notes of one value. They are on disk, so a new field goes last and has a default."""
+
+    fields_set: dict[Any, Any] = {}
+    # Turns the plain data into data from which the value can be validated: see `patch_between`
+    patch: Any = None
+    # The members of unions that the plain form would be mistaken for others; None if the type has
+    # no such union, or an earlier release stored the value
+    members: str | None = None
+    # The sender did not check the value against the reader's model
+    is_unchecked: bool = False
+    # Audits and lookups see the data with its types
+    shows_types: bool = False
+
+
+def with_notes(plain: bytes, notes: Notes) -> bytes:
+    """Return the payload of a value, which is its plain form if there is nothing to note."""
+    if not notes.fields_set and notes.patch is None and notes.members is None:
+        return plain
+    return join_notes(plain, _ENCODER.encode(notes))
+
+
+def notes_of(payload: bytes) -> Notes:
+    """Read the notes of a payload; raises ValueError if they are damaged."""
+    _, notes = split_notes(payload)
+    try:
+        return _DECODER.decode(notes) if notes else Notes()
+    except (msgspec.DecodeError, TypeError, ArithmeticError, RecursionError) as error:
+        raise ValueError(f"its notes cannot be read: {error}") from None
+
+
+def without_notes(payload: bytes) -> bytes:
+    return split_notes(payload)[0]
+
+
+def same_content(one: bytes, other: bytes) -> bool:
+    """Whether two payloads have the same plain form and the same members of unions."""
+    if one == other:
+        return True
+    if without_notes(one) != without_notes(other):
+        return False
+    members = members_of(one), members_of(other)
+    return None in members or members[0] == members[1]
+
+
+def members_of(payload: bytes) -> str | None:
+    """Return `Notes.members`; the reader of the value reports damaged notes."""
+    try:
+        return notes_of(payload).members
+    except ValueError:
+        return None
+
+
+def decode_with_types(payload: bytes) -> Any:
+    """Like `decode_plain`, but a result with a field of several types keeps all of its types."""
+    if payload.startswith(BEGINS_EXACT) and (notes := notes_of(payload)).shows_types:
+        return _with_types(decode_plain(payload), notes.patch)
+    return decode_plain(payload)
+
+
+def patch_between(plain: Any, typed: Any) -> Any:
+    """Describe how to turn plain data into the result of `TypedForm.of`; None if they are equal.
+
+    A patch is a list of the one value to put in, an empty list for a member to remove, or a map of
+    patches by key or position.
+    """
+    if type(plain) is not type(typed):
+        return [typed]
+    if type(plain) is dict and _keys(key for key in plain if key in typed) == _keys(typed):
+        parts = {
+            key: patch_between(part, typed[key]) if key in typed else []
+            for key, part in plain.items()
+        }
+    elif type(plain) is list and len(plain) == len(typed):
+        parts = dict(enumerate(map(patch_between, plain, typed)))
+    else:
+        return None if type(plain) in (*SCALARS, bytes) and plain == typed else [typed]
+    return {key: patch for key, patch in parts.items() if patch is not None} or None
+
+
+def patched(plain: Any, patch: Any, build: Callable[[Instance], Any]) -> Any:
+    """Apply a patch to plain data, in place; `build` makes the value of an `Instance`."""
+    if patch is None:
+        return plain
+    if type(patch) is list:
+        return replaced(patch[0], lambda part: build(part) if type(part) is Instance else part)
+    for key, below in patch.items():
+        if below:
+            plain[key] = patched(plain[key], below, build)
+        else:
+            del plain[key]
+    return plain
+
+
+def replaced(data: Any, replace: Callable[[Any], Any]) -> Any:
+    """Copy data, with each part for which `replace` returns another object replaced by that."""
+    new, kind = replace(data), type(data)
+    if new is not data:
+        return new
+    if kind is dict:
+        return {replaced(key, replace): replaced(part, replace) for key, part in data.items()}
+    if kind not in (list, tuple, set, frozenset):
+        return data
+    parts = [replaced(part, replace) for part in data]
+    try:
+        return kind(parts)
+    except TypeError:
+        # A model in a set was replaced by a map
+        return parts
+
+
+class TypedForm:
+    """Converts a value to data that msgpack stores with all of its types.
+
+    Args:
+        instance_of: returns a part together with its class, or None to store only its content.
+        dumps_all: `of_dump` takes every field from the dump, and not only those that need it.
+        omits_unset: leaves out fields that were never set, unless a factory made their values.
+    """
+
+    def __init__(
+        self,
+        instance_of: Callable[[Any], Instance | None],
+        *,
+        dumps_all: bool = True,
+        omits_unset: bool = False,
+    ) -> None:
+        self._instance_of, self._dumps_all, self._omits_unset = instance_of, dumps_all, omits_unset
+
+    def of(self, value: Any) -> Any:
+        """Convert a value from its fields, without the serializers of its model."""
+        if (instance := self._instance_of(value)) is not None:
+            return with_extensions(instance)
+        if isinstance(value, RootModel):
+            return self.of(value.root)
+        if is_record(value):
+            return self._map(self._kept(value, fields_of(value)))
+        if isinstance(value, dict):
+            return self._map(value)
+        if isinstance(value, list | tuple | set | frozenset | deque):
+            return _collection(value, [self.of(item) for item in value])
+        return _leaf(value)
+
+    def of_dump(self, value: Any, dump: Any) -> Any:
+        """Convert a value from the output of its serializers."""
+        return self.of(self._merged(value, dump))
+
+    def _merged(self, value: Any, dump: Any) -> Any:
+        """Put the parts that are stored with their classes back into a dump."""
+        if self._instance_of(value) is not None:
+            return value
+        if isinstance(value, RootModel):
+            return self._merged(value.root, dump)
+        if is_record(value) and type(dump) is dict:
+            return self._merged_record(value, dump)
+        if isinstance(value, dict) and type(dump) is dict and len(value) == len(dump):
+            parts = [value[key] for key in dump] if value.keys() == dump.keys() else value.values()
+            return dict(zip(dump, map(self._merged, parts, dump.values()), strict=True))
+        if (
+            isinstance(value, _SEQUENCES)
+            and isinstance(dump, _SEQUENCES)
+            and len(value) == len(dump)
+        ):
+            items = map(self._merged, value, dump)
+            return tuple(items) if isinstance(dump, tuple) else list(items)
+        return dump
+
+    def _merged_record(self, record: Any, dump: dict[str, Any]) -> dict[str, Any]:
+        own, kept = fields_of(record), self._kept(record, dump)
+        merged = {name: self._merged(own.get(name), part) for name, part in kept.items()}
+        if self._dumps_all or not isinstance(record, BaseModel):
+            return merged
+        converting = converting_fields(type(record))
+        return self._kept(record, own) | {
+            name: merged[name] for name in merged if name in converting
+        }
+
+    def _kept(self, record: Any, content: dict[str, Any]) -> dict[str, Any]:
+        if not self._omits_unset or not isinstance(record, BaseModel):
+            return content
+        fields = type(record).model_fields
+        unset = {name for name in fields if fields[name].default_factory is None}
+        unset -= record.model_fields_set
+        return {name: part for name, part in content.items() if name not in unset}
+
+    def _map(self, value: dict[Any, Any]) -> Any:
+        return map_extension([(self.of(key), self.of(part)) for key, part in value.items()])
+
+
+def _leaf(value: Any) -> Any:
+    try:
+        return with_extensions(value)
+    except TypeError:
+        return with_extensions(to_plain(value))
+
+
+def _collection(value: Any, items: list[Any]) -> Any:
+    if isinstance(value, tuple):
+        return with_extensions(tuple(items))
+    if not isinstance(value, set | frozenset):
+        return items
+    return set_extension(type(value), items)
+
+
+def _keys(keys: Iterable[Any]) -> list[tuple[type, Any]]:
+    return [(type(key), key) for key in keys]
+
+
+def _with_types(plain: Any, patch: Any) -> Any:
+    """Apply those parts of a patch that change only the types of plain data."""
+    if type(patch) is dict:
+        for key, below in patch.items():
+            plain[key] = _with_types(plain[key], below)
+    elif patch:
+        typed = patched(plain, patch, _as_data)
+        with suppress(TypeError, OverflowError):
+            return typed if to_plain(typed) == plain else plain
+    return plain
+
+
+def _as_data(instance: Instance) -> Any:
+    return _with_types(decode_plain(instance.payload), notes_of(instance.payload).patch)
+
+
+_SEQUENCES = (list, tuple, deque)
+_ENCODER = msgspec.msgpack.Encoder()
+_DECODER = msgspec.msgpack.Decoder(Notes, ext_hook=read_extension)

@@ -1,0 +1,293 @@
+"""The plain form of a value: msgpack in which a model is a map from field names to plain data.
+
+Callers and operators see this form, and fingerprints are computed from it. So the bytes of a value
+must stay the same in every release, even where they do not read back as that value.
+"""
+
+import re
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from datetime import datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+from pydantic import BaseModel, RootModel, TypeAdapter
+from pydantic.errors import PydanticSchemaGenerationError
+from pydantic_core import PydanticSerializationError, to_jsonable_python
+
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, NESTING_MAX, clipped
+from raytx.orchestrator.values.schemas import has_type
+from raytx.orchestrator.values.value_types import (
+    INT_MAX,
+    INT_MIN,
+    Secret,
+    encode_secret,
+    has_notes,
+    read_extension,
+    with_extensions,
+)
+
+# The first bytes of a msgpack timestamp, which has no UTC offset
+_TIMESTAMP: Final = re.compile(rb"\xd6\xff|\xd7\xff|\xc7\x0c\xff")
+# The first bytes of a `datetime` with its offset, our own extension
+_OFFSET: Final = re.compile(rb"\xc7.\x03", re.DOTALL)
+
+_SETS = frozenset({set, frozenset})
+SCALARS = frozenset({str, int, float, bool, type(None)})
+# Types whose sets have the same order in every process; other hashes differ
+_SAME_EVERYWHERE = frozenset({int, float, bool})
+# The type of the extension that msgpack has for an instant
+_TIMESTAMP_TYPE: Final = 0xFF
+
+
+def encode_plain(value: Any) -> bytes:
+    """Msgpack of plain data, pydantic models and secrets; equal values give equal bytes."""
+    kind = type(value)
+    write = _WRITERS.get(kind)
+    if write is not None:
+        # As the encoder's hook would do, which takes longer
+        value = write(value)
+    elif kind is dict and not _SETS.isdisjoint(map(type, value.values())):
+        value = in_order(value)
+    try:
+        payload = _ENCODER.encode(value)
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise _with_field(error, value) from None
+    if _TIMESTAMP_TYPE in payload and _TIMESTAMP.search(payload):
+        return _ENCODER.encode(_with_offsets(value))
+    return payload
+
+
+def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
+    """Like `encode_plain`, but even a set in an untyped field has one order in all processes.
+
+    The order of a set of numbers depends on how it was built. Stored fingerprints have that order,
+    so it changes only with `sorts_numbers`.
+    """
+    payload = encode_plain(value)
+    sets = (part for _, part in parts_of(value) if isinstance(part, set | frozenset))
+    if any(sorts_numbers or not _hashes_alike(one) for one in sets):
+        return encode_plain(_sorted_sets(value, sorts_numbers=sorts_numbers))
+    return payload
+
+
+def encode_unchecked(value: Any) -> bytes:
+    """Encode a request as earlier releases did, to replay their flows; b"" if they could not."""
+    try:
+        return encode_plain(value)
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return b""
+
+
+def decode_plain(payload: bytes) -> Any:
+    """Plain data from msgpack, with secrets as `SecretStr` or `SecretBytes`; None from no bytes."""
+    return _DECODER.decode(payload) if payload else None
+
+
+def to_plain(value: Any) -> Any:
+    """Convert a value to plain data, the form in which callers get results and rows."""
+    return _DECODER.decode(_ENCODER.encode(in_order(value)))
+
+
+def plain_result(result: bytes) -> bytes:
+    """Convert a payload that an earlier release stored with its types, and without a plain form."""
+    return result if has_notes(result) else encode_plain(in_order(_DECODER.decode(result)))
+
+
+def without_offsets(payload: bytes) -> bytes:
+    """Remove the UTC offsets of times from a payload, before its fingerprint is computed.
+
+    Earlier versions did not store offsets, and fingerprints must stay the same. A payload that
+    cannot be read is returned as it is: the code that reads its content refuses it.
+    """
+    if _OFFSET.search(payload) is None:
+        return payload
+    try:
+        return _ENCODER.encode(_DECODER.decode(payload))
+    except (ArithmeticError, RecursionError, TypeError, ValueError, msgspec.MsgspecError):
+        return payload
+
+
+def as_text(value: Any) -> str:
+    """Like `str`, which for a `(str, Enum)` member returns the name instead of the text."""
+    return str.__str__(value) if isinstance(value, str) else str(value)
+
+
+def field_name(path: Iterable[Any]) -> str:
+    """Join the path of a field for a message, as `lines.0.price`; long names are cut."""
+    return clipped(".".join(clipped(str(name), ECHO_CHARS_MAX) for name in path))
+
+
+def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
+    """Yield a value and everything in it, depth first, each with its path; it must have no cycle.
+
+    The path is one list that changes with every step: copy it to keep it.
+    """
+    path: list[Any] = []
+    yield path, value
+    levels = [_members(value)]
+    path.append(None)
+    while levels:
+        for path[-1], part in levels[-1]:
+            yield path, part
+            if type(part) not in SCALARS:
+                levels.append(_members(part))
+                path.append(None)
+                break
+        else:
+            levels.pop()
+            path.pop()
+
+
+def _members(value: Any) -> Iterator[tuple[Any, Any]]:
+    if isinstance(value, RootModel):
+        return _members(value.root) if isinstance(value.root, dict | list) else iter(value)
+    if isinstance(value, BaseModel):
+        return BaseModel.__iter__(value)
+    if isinstance(value, dict):
+        return iter(value.items())
+    if is_dataclass(value) and not isinstance(value, type):
+        return ((field.name, getattr(value, field.name, None)) for field in fields(value))
+    return enumerate(value if isinstance(value, list | tuple | set | frozenset | deque) else ())
+
+
+def plain_fields(value: Any) -> Any:
+    """Convert a value that msgpack has no type for: a model becomes the map of its fields."""
+    write = _WRITERS.get(type(value))
+    if write is None:
+        if not isinstance(value, BaseModel):
+            return _leaf(value)
+        write = _WRITERS[type(value)] = _writer(type(value))
+    return write(value)
+
+
+def _writer(kind: type[BaseModel]) -> Callable[[Any], Any]:
+    """A function that converts instances of a model to a map.
+
+    Reading the fields gives the same as `model_dump` and is 3 times as fast, if the model does not
+    customise its serialization.
+    """
+    if _is_customised(kind):
+        return partial(_dumped, kind)
+    left_out = tuple(
+        (name, field.exclude_if)
+        for name, field in kind.model_fields.items()
+        if field.exclude_if is not None
+    )
+    write: Callable[[Any], Any] = (
+        partial(_without, left_out) if left_out else attrgetter("__dict__")
+    )
+    # Not from a dump: that copies sets, and the copy of a set of numbers may have another order
+    return (lambda value: in_order(write(value))) if has_type(kind, "set", "frozenset") else write
+
+
+def _is_customised(kind: type[BaseModel]) -> bool:
+    decorators = kind.__pydantic_decorators__
+    return bool(
+        decorators.field_serializers
+        or decorators.model_serializers
+        or decorators.computed_fields
+        or kind.model_config.get("extra") == "allow"
+        or kind.__pydantic_root_model__
+        or has_type(kind, "json")
+        or (has_type(kind, "dataclass") and has_type(kind, "set", "frozenset"))
+        or any(field.exclude for field in kind.model_fields.values())
+    )
+
+
+def _without(
+    left_out: Sequence[tuple[str, Callable[[Any], bool]]], value: BaseModel
+) -> dict[str, Any]:
+    content = value.__dict__.copy()
+    for name, leave_out in left_out:
+        if leave_out(content[name]):
+            del content[name]
+    return content
+
+
+def _dumped(kind: type[BaseModel], value: BaseModel) -> Any:
+    # A `Json` field is read from text only: `round_trip` dumps it as text
+    content = value.model_dump(mode="python", round_trip=has_type(kind, "json"))
+    return in_order(content) if has_type(kind, "set", "frozenset") else content
+
+
+def in_order(value: Any) -> Any:
+    """Convert sets to lists with the same order in every process, so that retries are equal."""
+    if isinstance(value, dict):
+        return {key: in_order(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [in_order(item) for item in value]
+    if isinstance(value, set | frozenset) and not _SAME_EVERYWHERE.issuperset(map(type, value)):
+        return sorted(map(_sorted_sets, value), key=_ENCODER.encode)
+    return value
+
+
+def _sorted_sets(value: Any, *, sorts_numbers: bool = False) -> Any:
+    """Sort the sets that `in_order` does not reach."""
+    if type(value) in SCALARS:
+        return value
+    convert = partial(_sorted_sets, sorts_numbers=sorts_numbers)
+    if isinstance(value, BaseModel):
+        return convert(plain_fields(value))
+    if isinstance(value, dict) or (is_dataclass(value) and not isinstance(value, type)):
+        return {key: convert(item) for key, item in _members(value)}
+    if isinstance(value, list | tuple | deque):
+        return (deque if isinstance(value, deque) else list)(map(convert, value))
+    if isinstance(value, set | frozenset) and (sorts_numbers or not _hashes_alike(value)):
+        return sorted(map(convert, value), key=_ENCODER.encode)
+    return value
+
+
+def _hashes_alike(value: Any) -> bool:
+    """Whether a value has the same hash in every process; that of text differs."""
+    if isinstance(value, tuple | set | frozenset):
+        return all(map(_hashes_alike, value))
+    return isinstance(value, int | float | Decimal | UUID | timedelta)
+
+
+def _leaf(value: Any) -> Any:
+    """Convert a value that pydantic can write as text: a URL, a path, an address."""
+    if not isinstance(value, (*Secret, Iterator, complex, type)):
+        with suppress(PydanticSerializationError, UnicodeError):
+            return to_jsonable_python(value)
+        with suppress(PydanticSchemaGenerationError, PydanticSerializationError, UnicodeError):
+            return TypeAdapter(type(value)).dump_python(value, mode="json")
+    # It raises for other types; its message says what plain data is
+    return list(value) if isinstance(value, deque) else encode_secret(value)
+
+
+def _with_offsets(value: Any) -> Any:
+    """Convert times with a UTC offset to extensions, since a msgpack timestamp has none."""
+    if isinstance(value, datetime):
+        return with_extensions(value) if value.utcoffset() else value
+    if isinstance(value, BaseModel):
+        return _with_offsets(plain_fields(value))
+    if isinstance(value, dict):
+        return {key: _with_offsets(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_with_offsets(item) for item in value]
+    return value
+
+
+def _with_field(error: OverflowError | UnicodeEncodeError, value: Any) -> Exception:
+    for path, part in parts_of(value):
+        if len(path) > NESTING_MAX:
+            break
+        if isinstance(part, int) and not INT_MIN <= part <= INT_MAX:
+            return OverflowError(f"{field_name(path) or 'value'}: an integer must fit in 64 bits")
+        if isinstance(error, UnicodeEncodeError) and part is error.object:
+            error.reason += f", in {field_name(path) or 'value'}"
+            break
+    return error
+
+
+# The functions of `_writer`, by model
+_WRITERS: Final[dict[type, Callable[[Any], Any]]] = {}
+_ENCODER = msgspec.msgpack.Encoder(enc_hook=plain_fields)
+_DECODER = msgspec.msgpack.Decoder(ext_hook=read_extension)

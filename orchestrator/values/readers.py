@@ -1,0 +1,226 @@
+"""Validates plain data as a model, whatever its aliases and modes are, and describes the errors."""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+from itertools import islice
+from typing import Any, cast
+
+from pydantic import BaseModel, RootModel, ValidationError
+from pydantic_core import InitErrorDetails, SchemaValidator
+from pydantic_core.core_schema import no_info_before_validator_function
+
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.plain import field_name, parts_of
+from raytx.orchestrator.values.schemas import NO_SCHEMAS, is_node, models_in, nodes, schema_of
+
+ERRORS_SHOWN_MAX = 5
+# Errors of a strict model for types that plain data lacks. JSON lacks them too, and from JSON
+# pydantic accepts the plain form
+_NOT_PLAIN = frozenset(
+    {
+        "date_type",
+        "datetime_type",
+        "time_type",
+        "time_delta_type",
+        "tuple_type",
+        "set_type",
+        "frozen_set_type",
+        # For a decimal, a UUID or an enum
+        "is_instance_of",
+    }
+)
+_STRICT_IN_PLAIN_DATA = frozenset(
+    {"int", "str", "bool", "float", "bytes", "model", "model-fields", "list", "dict"}
+)
+_COLLECTIONS = frozenset({"list", "tuple", "set", "frozenset", "dict"})
+# Kinds of errors that `_read` ignores
+_FLATTENED, _COMPUTED = "flattened", "computed"
+
+
+@cache
+def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
+    """A function that reads a caller's data as this model, and raises `ValidationError`.
+
+    It follows the model's aliases, and is as strict as the model is with JSON. For most models it
+    is pydantic's own `model_validate`.
+    """
+    return _reader(model, _read)
+
+
+@cache
+def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
+    """Like `input_reader`, but each list, map or model reports only its first wrong member.
+
+    pydantic otherwise keeps an error for every one, which for a large input takes a hundred times
+    its size in memory.
+    """
+    if _overrides_validate(model):
+        return input_reader(model)
+    return partial(_read, model, _validator(_failing_fast(schema_of(model))).validate_python)
+
+
+@cache
+def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
+    return _reader(model, _read_encoded)
+
+
+@cache
+def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
+    """Like `encoded_reader`, for data that was accepted before, so without checks of the clock.
+
+    A date that had to be in the future then may be in the past now.
+    """
+    schema = schema_of(model)
+    if not any("now_op" in node for node in nodes(schema)):
+        return encoded_reader(model)
+    return partial(_read_encoded, model, _validator(_timeless(schema)).validate_python)
+
+
+def describe(error: ValidationError) -> str:
+    """Describe a validation error: the fields and what is wrong with them, without the values."""
+    shown = islice(_errors(error), ERRORS_SHOWN_MAX)
+    parts = [f"{field_name(item['loc']) or 'input'}: {clipped(item['msg'])}" for item in shown]
+    left = error.error_count() - len(parts)
+    return "; ".join(parts) + (f"; and {left} more" if left else "")
+
+
+def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:
+    """Use `read` only if needed; `model_validate` is faster, most of all without its own frame."""
+    if _is_special(model):
+        return partial(read, model, model.model_validate)
+    if _overrides_validate(model) or not model.__pydantic_complete__:
+        return model.model_validate
+    return cast("Callable[[Any], BaseModel]", model.__pydantic_validator__.validate_python)
+
+
+def _overrides_validate(model: type[BaseModel]) -> bool:
+    return model.model_validate.__func__ is not BaseModel.model_validate.__func__  # type: ignore[attr-defined]
+
+
+def _errors(error: ValidationError) -> Iterator[Any]:
+    """Yield the errors one by one; `error.errors()` takes 700 bytes for each, all at once."""
+    text, end = error.json(include_url=False, include_context=False, include_input=False), 0
+    for _ in range(error.error_count()):
+        item, end = json.JSONDecoder().raw_decode(text, end + 1)
+        yield item
+
+
+def _validator(schema: Any) -> SchemaValidator:
+    """A validator for this schema; pydantic's ready-made ones for its models have the old rules."""
+    options: dict[str, Any] = {"_use_prebuilt": False}
+    try:
+        return SchemaValidator(schema, **options)
+    except TypeError:
+        # Older releases of pydantic lack the option and always use the ready-made ones
+        return SchemaValidator(schema)
+
+
+def _timeless(schema: Any) -> Any:
+    """Copy a core schema without the rules that compare with the current time."""
+    if isinstance(schema, dict):
+        return {
+            key: part if key in NO_SCHEMAS and is_node(schema) else _timeless(part)
+            for key, part in schema.items()
+            if key != "now_op"
+        }
+    return [_timeless(part) for part in schema] if isinstance(schema, list) else schema
+
+
+def _failing_fast(schema: Any, extra: str = "") -> Any:
+    """Copy a core schema for `fail_fast_reader`; `extra` is the setting of the model around it."""
+    if isinstance(schema, list):
+        return [_failing_fast(part, extra) for part in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if not is_node(schema):
+        return {name: _failing_fast(part, extra) for name, part in schema.items()}
+    kind = schema["type"]
+    if kind == "model":
+        extra = schema["cls"].model_config.get("extra", "")
+    copy = {
+        key: part if key in NO_SCHEMAS else _failing_fast(part, extra)
+        for key, part in schema.items()
+    }
+    if kind == "model-fields" and extra == "forbid":
+        aliases = [field.get("validation_alias") for field in schema["fields"].values()]
+        known = {name for _, name in parts_of(aliases) if isinstance(name, str)}
+        known.update(
+            schema["fields"], (one["property_name"] for one in schema.get("computed_fields", ()))
+        )
+        return no_info_before_validator_function(partial(_one_unknown, known), copy)
+    return copy | {"fail_fast": True} if kind in _COLLECTIONS else copy
+
+
+def _one_unknown(known: set[str], data: Any) -> Any:
+    if not isinstance(data, dict) or data.keys() <= known:
+        return data
+    first = next(name for name in data if name not in known)
+    return {name: data[name] for name in data if name in known or name == first}
+
+
+def _read_encoded(model: type[BaseModel], validate: Callable[..., Any], data: Any) -> BaseModel:
+    try:
+        return _read(model, validate, data, by_name=True)
+    except ValidationError:
+        # The form in which earlier versions stored root models
+        if issubclass(model, RootModel) and isinstance(data, dict) and data.keys() == {"root"}:
+            return _read(model, validate, data["root"], by_name=True)
+        raise
+
+
+def _read(
+    model: type[BaseModel], validate: Callable[..., Any], data: Any, *, by_name: bool | None = None
+) -> BaseModel:
+    """Validate, but accept the plain form of a type, and values that the model computes itself."""
+    # With None the model's own setting applies
+    names = {"by_alias": by_name, "by_name": by_name}
+    try:
+        return cast(BaseModel, validate(data, **names))
+    except ValidationError as error:
+        items = error.errors(include_url=False)
+        kinds = {_kind(item, model) for item in items}
+        if not kinds <= {_FLATTENED, _COMPUTED}:
+            real = [item for item in items if _kind(item, model) not in (_FLATTENED, _COMPUTED)]
+            raise _narrowed(error, real) from None
+    strict = False if _FLATTENED in kinds else None
+    extra = "ignore" if _COMPUTED in kinds else None
+    return cast(BaseModel, validate(data, strict=strict, extra=extra, **names))
+
+
+def _narrowed(error: ValidationError, items: Sequence[Any]) -> ValidationError:
+    """The error with only these of its parts, or unchanged if pydantic cannot construct them."""
+    try:
+        return ValidationError.from_exception_data(
+            error.title,
+            [
+                InitErrorDetails(
+                    type=one["type"], loc=one["loc"], input=one["input"], ctx=one.get("ctx", {})
+                )
+                for one in items
+            ],
+        )
+    except (KeyError, TypeError):
+        return error
+
+
+def _kind(item: Any, model: type[BaseModel]) -> str:
+    if item["type"] in _NOT_PLAIN:
+        return _FLATTENED
+    computed = item["type"] == "extra_forbidden" and any(
+        item["loc"][-1] in cls.model_computed_fields for cls in models_in(model)
+    )
+    return _COMPUTED if computed else str(item["type"])
+
+
+@cache
+def _is_special(model: type[BaseModel]) -> bool:
+    """Whether `model_validate` may refuse the data that `encode_plain` writes for a model."""
+    return any(
+        "validation_alias" in node
+        or node.get("computed_fields")
+        or node.get("root_model")
+        or node.get("config", {}).get("strict")
+        or (node.get("strict") and node.get("type") not in _STRICT_IN_PLAIN_DATA)
+        for node in nodes(schema_of(model))
+    )
