@@ -126,10 +126,10 @@ BEFORE_THE_DECISION: Final = (
             Edit(f"{_PROTOCOL}.on_due", "txn.deciding is None and ", ""),
             Edit(
                 f"{_PROTOCOL}._abort_at_deadline",
-                "pending = [p for",
+                "pending = [p for p in txn",
                 "if txn.deciding is not None:\n"
                 "        self.on_decided(txn, Decided(txn.id, Decision.ABORT, self._call.now_ms))\n"
-                "        return\n    pending = [p for",
+                "        return\n    pending = [p for p in txn",
             ),
         ),
     ),

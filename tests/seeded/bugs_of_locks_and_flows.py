@@ -207,7 +207,7 @@ FLOWS: Final = (
         "8 of flows",
         "trade",
         f"{_CORE}.two_phase_commit:TwoPhaseCommit.on_fault",
-        "not txn.flow.has_slept",
+        "not _parks_on_fault(txn)",
         "True",
     ),
 )

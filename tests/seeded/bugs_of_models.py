@@ -71,9 +71,9 @@ BY_SCHEDULE: Final = (
         "trade",
         Edit(
             f"{_STAGES}._follow",
-            "_flow_of(txn).staging = following.steps",
-            "_flow_of(txn).records.stages.append(following.record)\n"
-            "        self._send(txn, following.steps)",
+            "flow.staging = following.steps",
+            "flow.records.stages.append(following.record)\n"
+            "        self._send(txn, following.steps) if following.steps else None",
         ),
         Edit(f"{_STAGES}.on_staged", "flow = _flow_of(txn)", "return"),
     ),
@@ -93,7 +93,7 @@ BY_SCHEDULE: Final = (
         "a failed gather keeps its steps",
         "gather_gives_up",
         "trade",
-        Edit(f"{_CORE}.tx:Tx._run_branches", "step.abandoned = True", "pass"),
+        Edit(f"{_CORE}.tx:Asked.abandon", "step.abandoned = True", "pass"),
     ),
     _bug(
         "a step that failed is not rolled back",
@@ -126,7 +126,20 @@ BY_SCHEDULE: Final = (
         "an event is accepted after its timeout",
         "timeout_closes",
         "trade",
-        Edit(f"{_APPEND}:Batch._signal", "or _has_timed_out(flow, record)", ""),
+        Edit(f"{_APPEND}:Batch._signal", "if _is_late(flow, record):", "if False:"),
+    ),
+    _bug(
+        "a step is rolled back before a stage abandons it",
+        "abandoned_first",
+        "trade",
+        Edit(
+            f"{_STAGES}._log_stage",
+            "self._call.append(",
+            "flow.unreleased |= dict.fromkeys(record.abandoned, True)\n"
+            "    record = __import__('msgspec').structs.replace(record, abandoned=[])\n"
+            "    self._call.append(",
+        ),
+        Edit(f"{_STAGES}.on_staged", "if record.abandoned:", "if flow.unreleased:"),
     ),
 )
 
@@ -158,9 +171,7 @@ BY_TEST: Final = (
         "test_a_flow_cannot_go_on_without_one_of_its_locking_steps",
         Edit(f"{_PROTOCOL}._fail_step", "or progress.step.service in self._serializable", ""),
         Edit(f"{_RUN}._take", "if answer.code and step.locking:", "if False:"),
-        Edit(
-            f"{_CORE}.tx:Tx._run_branches", "if any(step.locking for step in begun):", "if False:"
-        ),
+        Edit(f"{_RUN}._broken_rule", "if asked.failed_gather:", "if False:"),
     ),
     _bug(
         "a stage after the locks may differ from the log",
@@ -173,7 +184,7 @@ BY_TEST: Final = (
         "replay_checked",
         "test_a_replay_mismatch_aborts_a_flow_that_has_never_slept",
         Edit(f"{_RUN}._stage", _STAGE_DIFFERS, f"self._locking and {_STAGE_DIFFERS}"),
-        Edit(f"{_RUN}._commit", "if self._position <", "if self._locking and self._position <"),
+        Edit(f"{_RUN}._commit", "if self._is_replaying", "if self._locking and self._is_replaying"),
     ),
     _bug(
         "a stage is stored after the decision",
@@ -205,8 +216,32 @@ BY_TEST: Final = (
     _bug(
         "a timeout closes an event for good",
         "wait_reopens",
-        "test_a_timeout_refuses_the_event_until_the_next_wait_for_it",
-        Edit(f"{_APPEND}:_has_timed_out", "waits[-1:]", "waits"),
+        "test_an_event_after_the_timeout_is_stored_only_by_the_next_wait_for_it",
+        Edit(f"{_APPEND}:_is_late", "> flow.wait.until_ms", "> flow.wait.until_ms or flow.wakes"),
+    ),
+    _bug(
+        "an event beats a timeout whose wake is late",
+        "late_by_clock",
+        "test_an_event_after_the_timeout_is_stored_only_by_the_next_wait_for_it",
+        Edit(f"{_APPEND}:_is_late", "event.at_ms > flow.wait.until_ms", "False"),
+    ),
+    _bug(
+        "a replay commits a step that was rolled back",
+        "abandoned_for_good",
+        "test_changed_code_cannot_commit_a_step_that_was_rolled_back",
+        Edit(f"{_RUN}._pass_abandoned", "for name in stage.abandoned:", "for name in ():"),
+    ),
+    _bug(
+        "a later step overtakes a rollback",
+        "rollback_first",
+        "test_a_later_step_waits_until_a_known_hold_is_gone",
+        Edit(f"{_STAGES}._send", "if not flow.unreleased or", "if True or"),
+    ),
+    _bug(
+        "a sleeper keeps an abandoned hold",
+        "abandoned_asleep",
+        "test_a_flow_sleeps_although_a_rollback_is_not_answered",
+        Edit(f"{_CORE}.inquiries:_may_roll_back", "if step not in abandoned:", "if True:"),
     ),
     _bug(
         "a sleeper stays open in the log",

@@ -16,7 +16,13 @@ from conformance.flow_log import FlowLog
 from seeded.bugs import BUGS
 from seeded.bugs_of_models import BY_TEST
 from seeded.patching import Bug
-from unit.core import test_executions, test_flow_run, test_flow_stages, test_sleepers
+from unit.core import (
+    test_abandoned_steps,
+    test_executions,
+    test_flow_run,
+    test_flow_stages,
+    test_sleepers,
+)
 from unit.transaction_log import test_exempt_list
 
 ISOLATION_RULES = {
@@ -54,6 +60,11 @@ FLOW_RULES = {
     "no_round_after_decision": "the log refuses a stage after the decision",
     "gather_gives_up": "a gather that raises abandons all its steps",
     "rollback_the_rest": "a COMMIT rolls back every step that it does not name",
+    "abandoned_first": "a step is rolled back early only if a durable stage has abandoned it",
+    "abandoned_for_good": "a replay must abandon every step that the log has abandoned",
+    "rollback_first": "a later step at the same service follows the rollback of a hold",
+    "abandoned_asleep": "an inquiry rolls back a step that a sleeper has abandoned",
+    "late_by_clock": "an event after the timeout is late, even if the flow has not woken yet",
     "fate_by_step": "an inquiry gets the fate of its own step",
     "load_never_resumes": "a lookup does not resume a flow",
     "woken_repeatable": "a repeated wake returns the transaction again",
@@ -73,6 +84,7 @@ FLOW_RULES = {
 # Rules that sagas need too, so that their bugs are with those of the commit protocol
 SHARED_RULES = {"log_fence": "no epoch check at the log"}
 MODULES = (
+    test_abandoned_steps,
     test_executions,
     test_flow_run,
     test_flow_stages,
@@ -115,7 +127,7 @@ def test_a_directed_test_catches_the_bug(bug: Bug, tmp_path: Path) -> None:
 
 
 def test_every_rule_has_a_seeded_bug() -> None:
-    assert (len(ISOLATION_RULES), len(FLOW_RULES)) == (25, 22)
+    assert (len(ISOLATION_RULES), len(FLOW_RULES)) == (25, 27)
     seeded = {bug.breaks.removeprefix("breaks the rule ") for bug in (*BUGS, *BY_TEST)}
     names = {bug.name for bug in BUGS}
     seeded |= {rule for rule, name in SHARED_RULES.items() if name in names}

@@ -74,7 +74,7 @@ class Lists(list_append.Lists):
 class Item(BaseModel):
     transaction: str
     name: str
-    mood: Literal["yes", "no", "never"] = "yes"
+    mood: Literal["yes", "no", "never", "polls"] = "yes"
 
 
 class Receipt(BaseModel):
@@ -92,7 +92,9 @@ class Depot(Service):
     # Its snapshots can be compared with a serial run
     commutes = True
 
-    def prepare_hold(self, state: State, request: Item) -> Nothing | Refused:
+    def prepare_hold(self, state: State, request: Item) -> Nothing | Refused | NotYet:
+        if request.mood == "polls":
+            return NotYet("counting")
         if request.mood == "no":
             return Refused("SOLD_OUT")
         state[f"item/{request.transaction}/{request.name}"] = "held"
@@ -184,17 +186,8 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
         with suppress(StepFailed):
             await tx.gather(hold("beside"), second_thoughts())
             used += ["beside", "first", "second"]
-        if data.number % 3 == 0:
-            # Only the refusal ends this one
-            with suppress(StepFailed):
-                await tx.gather(hold("polls", "never"), hold("refused", "no"))
-    approved = set()
-    for number, wait in enumerate(data.waits):
-        # An event satisfies only one wait
-        if wait.item not in approved:
-            ending = await _wait(tx, wait)
-            approved |= {wait.item} if ending == "approved" else set()
-            await use(f"{ending} {number}")
+        await _fails(tx, hold, data.number % 3 == 0, "polls")
+    await _waits(tx, data, use)
     await _mark(tx, data)
     await _lists_flow.run(tx, data)
     if "seat" in data.parts:
@@ -207,8 +200,26 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
             await tx.step(carrier.prepare_book, parcel, timeout=timedelta(milliseconds=1_500))
         except StepFailed:
             await use("own van")
+    # Only the decision rolls these back
+    await _fails(tx, hold, data.number % 4 == 1, "yes")
     tx.after_commit(depot.perform_receipt, Receipt(transaction=tx.transaction, used=used))
     return used
+
+
+async def _fails(tx: Tx, hold: Any, is_due: bool, mood: str) -> None:
+    if is_due:
+        with suppress(StepFailed):
+            await tx.gather(hold(f"in vain {mood}", mood), hold("refused", "no"))
+
+
+async def _waits(tx: Tx, data: Trade, use: Any) -> None:
+    approved = set()
+    for number, wait in enumerate(data.waits):
+        # An event satisfies only one wait
+        if wait.item not in approved:
+            ending = await _wait(tx, wait)
+            approved |= {wait.item} if ending == "approved" else set()
+            await use(f"{ending} {number}")
 
 
 async def _mark(tx: Tx, data: Trade) -> None:

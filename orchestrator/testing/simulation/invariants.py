@@ -75,8 +75,7 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
         for row in history:
             key = (row.transaction, row.step)
             before = now.get(key)
-            if before == "REFUSED" and _has_slept(cluster, row.transaction):
-                # The refusal may have been purged meanwhile; the log has it
+            if before in ("REFUSED", "ROLLED_BACK") and _may_be_purged(cluster, row, before):
                 before = None
             legal = row.state in first if before is None else (before, row.state) in _NEXT
             if not legal:
@@ -86,9 +85,12 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
             now[key] = row.state
 
 
-def _has_slept(cluster: SimulatedCluster, transaction: str) -> bool:
-    stored = cluster.ended.get(transaction)
-    return bool(stored and stored.flow and stored.flow.wakes)
+def _may_be_purged(cluster: SimulatedCluster, row: StepState, state: str) -> bool:
+    """Whether a step's refusal or early rollback may have expired while its flow slept."""
+    stored = cluster.ended.get(row.transaction)
+    if stored is None or stored.flow is None or not stored.flow.wakes:
+        return False
+    return state == "REFUSED" or row.step in stored.flow.abandoned()
 
 
 def _atomicity(
