@@ -110,7 +110,9 @@ def _reduced(value: Any, met: dict[int, Any]) -> Any:
     """Return what pickling would keep, for example the position of an `itertools.count`."""
     try:
         reduced = (
-            _quietly(value) if type(value).__module__ == "itertools" else value.__reduce_ex__(4)
+            _reduced_iterator(value)
+            if type(value).__module__ == "itertools"
+            else value.__reduce_ex__(4)
         )
     # Locks, connections and the like cannot be pickled.
     except Exception:  # noqa: BLE001
@@ -120,8 +122,11 @@ def _reduced(value: Any, met: dict[int, Any]) -> Any:
     return [_shape(list(part) if isinstance(part, Iterator) else part, met) for part in reduced[1:]]
 
 
-def _quietly(value: Any) -> Any:
-    # Newer versions of Python warn that iterators will not be picklable.
+def _reduced_iterator(value: Any) -> Any:
+    if sys.version_info >= (3, 14):
+        # These iterators cannot be pickled any more, but show their position or their source
+        return type(value), repr(value), gc.get_referents(value)
+    # Python 3.12 and 3.13 warn of that.
     with warnings.catch_warnings(action="ignore"):
         return value.__reduce_ex__(4)
 
