@@ -311,7 +311,8 @@ class Client:
                 refuses has its `Refused` as its answer. The handle raises like that of `query`. It
                 also raises E_INVALID_INPUT for a service that cannot take part (a `SqlService`, an
                 `HttpService`, or one whose prepares make external calls), and E_OVERLOADED for one
-                with too many open holds.
+                with too many open holds. It raises E_TOO_LARGE if the services are still answering
+                when the time is over.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.

@@ -7,6 +7,7 @@ import itertools
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cache
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -58,6 +59,14 @@ class _Waiting(NamedTuple):
     handle: QueryHandle
     service: str
     timeout_s: float
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The replies at one position by their numbers, and the services that have given none yet."""
+
+    replies: dict[int, QueryReply] = field(default_factory=dict)
+    silent: set[str] = field(default_factory=set)
 
 
 class QuerySender:
@@ -169,27 +178,33 @@ class SnapshotReader:
 
     async def read(self, queries: Mapping[str, SnapshotQuery], timeout_s: float) -> Snapshot:
         """Take a new position until every service can answer at it."""
-        problem = "the transaction log or a service does not answer"
+        problem, attempt = "the transaction log or a service does not answer", _Attempt()
         # A service starts its journal with its first snapshot, so a second attempt is routine
         delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:
                     try:
-                        return await self._attempt(queries)
+                        return await self._attempt(queries, attempt)
                     except IndefiniteError as error:
-                        problem = error.message
+                        problem, attempt = error.message, _Attempt()
                     await asyncio.sleep(next(delays))
+        if attempt.replies and not attempt.silent:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"queries: {len(attempt.replies)} of {len(queries)} were answered within "
+                f"{timeout_s:g} s: ask for fewer at once, or raise timeout_s",
+            )
         raise unreachable_error(f"no snapshot within {timeout_s:g} s: {problem}")
 
-    async def _attempt(self, queries: Mapping[str, SnapshotQuery]) -> Snapshot:
+    async def _attempt(self, queries: Mapping[str, SnapshotQuery], attempt: _Attempt) -> Snapshot:
         position = _POSITIONS.decode(await self._position_port.call(b""))
         by_service: dict[str, list[QueryRequest]] = {}
         for number, (service, name, request) in enumerate(queries.values()):
             by_service.setdefault(service, []).append(QueryRequest(number, name, request))
-        replies: dict[int, QueryReply] = {}
+        attempt.silent.update(by_service)
         calls = [
-            asyncio.ensure_future(self._ask(service, requests, position, replies))
+            asyncio.ensure_future(self._ask(service, requests, position, attempt))
             for service, requests in by_service.items()
         ]
         try:
@@ -197,29 +212,30 @@ class SnapshotReader:
         finally:
             for call in calls:
                 call.cancel()
+        # A reply is missing only after an error, which is raised here
+        labels = list(queries)
         answers = {
-            label: _in_snapshot(label, replies[number]) for number, label in enumerate(queries)
+            labels[number]: _in_snapshot(labels[number], reply)
+            for number, reply in sorted(attempt.replies.items())
         }
         return snapshot_of(position.sequence, answers)
 
     async def _ask(
-        self,
-        service: str,
-        requests: list[QueryRequest],
-        position: Position,
-        replies: dict[int, QueryReply],
+        self, service: str, requests: list[QueryRequest], position: Position, attempt: _Attempt
     ) -> None:
         """Add a service's replies; those that did not fit into its answer are asked for again."""
         while requests:
             payload = encode(QueryBatch(SCHEMA_VERSION, requests, position))
             found = _REPLIES.decode(await self._port(service).call(payload)).replies
-            is_ready = any(reply.code != ErrorCode.NOT_READY for reply in found)
+            ready = {reply.number: reply for reply in found if reply.code != ErrorCode.NOT_READY}
             for reply in found:
-                if reply.code == ErrorCode.EXPIRED or not is_ready:
+                if reply.code == ErrorCode.EXPIRED or not ready:
                     raise unreachable_error(reply.message)
-                if reply.code != ErrorCode.NOT_READY:
-                    replies[reply.number] = reply
-            requests = [request for request in requests if request.number not in replies]
+            attempt.replies.update(ready)
+            attempt.silent.discard(service)
+            if any(reply.code in CATALOGUE for reply in ready.values()):
+                return
+            requests = [request for request in requests if request.number not in ready]
 
 
 def _in_snapshot(label: str, reply: QueryReply) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raytx import DefiniteError, IndefiniteError, Refused
+from raytx.actors.runtime import query_server, views
 from unit.client.market import Account, Change, Market, Order, open_market, place_order, transfer
 
 BOTH = {"n": ("north", "balance", Account()), "s": ("south", "balance")}
@@ -51,6 +52,26 @@ def test_it_waits_for_a_restart(market: Market, role: str) -> None:
     handle = market.client.snapshot(BOTH)
     market.cluster.crash(market.cluster.roles[role])
     assert market.wait(handle)["s"] == {"balance": 1}
+
+
+def test_a_snapshot_in_parts_has_one_state(market: Market, monkeypatch) -> None:
+    monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 1)
+    monkeypatch.setattr(views, "UNDO_MS", 20)
+    queries = {str(n): ("south", "balance") for n in range(100)}
+    handle = market.client.snapshot(queries)
+    for _ in range(10):
+        market.wait(market.client.submit(transfer, Change()))
+    assert not handle.done()
+    found = market.wait(handle)
+    assert list(found) == list(queries)
+    assert len({one["balance"] for one in found.values()}) == 1
+
+
+def test_a_snapshot_that_outlasts_its_timeout_says_to_ask_less(market: Market, monkeypatch) -> None:
+    monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 1)
+    queries = {str(n): ("south", "balance") for n in range(200)}
+    with pytest.raises(DefiniteError, match=r"E_TOO_LARGE.* of 200 were answered within 0.2 s"):
+        market.wait(market.client.snapshot(queries, timeout_s=0.2))
 
 
 def test_a_timeout_says_who_did_not_answer(market: Market) -> None:
