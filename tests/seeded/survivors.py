@@ -245,9 +245,9 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "66 15",
             (
                 Edit(
-                    "raytx.orchestrator.testing.simulation.log:SimulatedLog.load",
-                    "if superseded else",
-                    "if False else",
+                    "raytx.orchestrator.testing.simulation.log:SimulatedLog.read_log",
+                    "cluster.log_epoch == tables.epoch",
+                    "True",
                 ),
             ),
         ),
