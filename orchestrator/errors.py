@@ -169,7 +169,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.SERVICE_ERROR: CatalogueEntry(
         "a service's code raised an exception, and its writes were discarded. Steps are retried; "
-        "queries are not",
+        "queries are not. A flow that has waited is parked meanwhile",
         "read the traceback in the service's log and fix the bug",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
@@ -269,7 +269,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
         "the transaction was already decided differently or has ended, or the wait for this event "
-        "has timed out",
+        "has timed out and the flow did not wait for it again",
         "see `raytx show` for its outcome",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(

@@ -244,8 +244,8 @@ class TwoPhaseCommit:
             return False
         assert txn.flow is not None
         has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
-        # The retry of a parked flow gives its locks back at the first error
-        attempts_min = 1 if txn.flow.is_marked else FAULT_ATTEMPTS
+        # A retry gives its locks back at once if the same step fails again
+        attempts_min = 1 if progress.step.name in txn.flow.attempts else FAULT_ATTEMPTS
         if has_limit or progress.attempt - progress.polls < attempts_min:
             return False
         self._hold_for_service(txn, progress, progress.error_message)

@@ -163,5 +163,7 @@ def test_an_older_program_refuses_migrated_tables(stores, monkeypatch) -> None:
     stores.place.create_stores(["stock"])
     monkeypatch.setattr(schema, "SCHEMA_VERSION", SCHEMA_VERSION - 1)
     for use in (stores.place.read_log, stores.place.exists, lambda: stores.place.open_log("run")):
-        with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*version 2.*upgrade"):
+        with pytest.raises(
+            DefiniteError, match=rf"E_STORE_REFUSED.*version {SCHEMA_VERSION}.*upgrade"
+        ):
             use()

@@ -117,6 +117,7 @@ def wrong(records: list, body: bytes | None = None, code: str = "") -> str:
         ([EVENT, EVENT], None, "", "accepted ('go', '') again"),
         ([COMMIT, EVENT], None, "", "after the decision"),
         ([wait(), Woken("t", 0, 100), EVENT], None, "", "after its timeout"),
+        ([wait(), Signalled("t", "go", "", b"yes", "", 101)], None, "", "1 ms after its timeout"),
         ([EVENT, wait(), Woken("t", 0, 100)], None, "", "woken without"),
         ([wait(), Woken("t", 0, 100, by_event=True)], None, "", "woken by"),
         ([wait(), Woken("t", 0, 60)], None, "", "40 ms early"),

@@ -347,7 +347,7 @@ class _CleanRun:
 
     def begin(self) -> str:
         self._number += 1
-        self._held = []
+        self._held, self._has_abandoned = [], False
         for harness in self._harnesses.values():
             harness.sent.clear()
         return transaction_id(self._number)
@@ -363,6 +363,14 @@ class _CleanRun:
         # A step that is deferred or fails would be retried until its timeout
         code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
         return StepAnswer(step.name, b"", code, reply.message)
+
+    def abandon(self, steps: Collection[str]) -> None:
+        for step, sample, _ in reversed(self._held):
+            if step.name in steps:
+                self._send(Kind.ROLLBACK, step, sample)
+                # The states that were noted before later steps may include its effect
+                self._has_abandoned = True
+        self._held = [one for one in self._held if one.step.name not in steps]
 
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
         if isinstance(last, Commit) and keep:
@@ -429,7 +437,7 @@ class _CleanRun:
             self._send(Kind.COMMIT if step.name in commits else Kind.ROLLBACK, step, sample)
 
     def _roll_back(self) -> None:
-        is_restored = True
+        is_restored = not self._has_abandoned
         for step, sample, before in reversed(self._held):
             harness = self._harnesses[step.service]
             self._send(Kind.ROLLBACK, step, sample)

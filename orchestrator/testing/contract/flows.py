@@ -12,7 +12,7 @@ import subprocess
 import sys
 import warnings
 from collections import deque
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import chain
@@ -64,6 +64,9 @@ class Services(Protocol):
 
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
         """Send a step; `unconditional` if no refusal or wait has come before it."""
+
+    def abandon(self, steps: Collection[str]) -> None:
+        """Roll back these steps before the transaction ends."""
 
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
         """Finish the transaction as the flow decided or, without `keep`, roll it back."""
@@ -161,6 +164,7 @@ class FlowCheck:
         while isinstance(move, Send | Sleep):
             if move.record is not None:
                 path.records.append(move.record)
+                self._services.abandon(move.record.abandoned)
             if isinstance(move, Send):
                 answers = [self._answer(step, path, choices) for step in move.steps]
                 move = watched(partial(run.answer, answers, now_ms))

@@ -139,6 +139,9 @@ class _Waits:
             name = (record.event, record.item)
             if name in self._bodies or name in self._closed or self._decided:
                 return f"accepted {name} again, after its timeout, or after the decision"
+            wait = self._wait
+            if wait and (wait.event, wait.item) == name and record.at_ms > wait.until_ms:
+                return f"accepted {name} {record.at_ms - wait.until_ms} ms after its timeout"
             self._bodies[name] = record.body
         elif isinstance(record, Decided):
             self._decided = record
