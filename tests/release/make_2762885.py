@@ -28,8 +28,10 @@ from release.make_format_4 import until
 from release.postgres_dumps import dump, restore
 from release.reading import contents, folder, raytx, unpack
 
-# The deployment imports its app from here, so a wait without a timeout lasts for centuries and the samples never expire
-tx.FLOW_WAIT_MS_MAX = KEPT_MS
+# The deployment imports its app from here, so a wait without a timeout lasts for centuries and the samples never expire.
+# Tests that read a sample import it too, and must keep the real limit
+if gallery.HAS_BUG:
+    tx.FLOW_WAIT_MS_MAX = KEPT_MS
 app = gallery.app
 
 
