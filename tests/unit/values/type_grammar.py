@@ -124,7 +124,10 @@ CONVERTED: dict[str, tuple[Any, Sequence[Any]]] = {
     "Base64Str": (Base64Str, ["dGVzdA==", "aGVsbG8="]),
     "Json": (Json[dict[str, int]], ['{"a": 1}']),
     "normalizer": (Annotated[str, AfterValidator(str.upper)], WORDS),
-    "one-way serializer": (Annotated[Decimal, PlainSerializer("{} EUR".format)], ["1.50"]),
+    "one-way serializer": (
+        Annotated[Decimal, PlainSerializer(lambda value: f"{value} EUR")],
+        ["1.50"],
+    ),
     "Literal": (Literal["a", 1, Colour.RED], ["a", 1, Colour.RED]),
     "growing": (Annotated[int, AfterValidator(lambda net: net + 19)], [100]),
 }
