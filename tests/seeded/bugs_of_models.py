@@ -120,7 +120,11 @@ BY_SCHEDULE: Final = (
         "another body of an event is accepted",
         "first_event_wins",
         "trade",
-        Edit(f"{_APPEND}:Batch._signal", "if same_content(first.body, record.body) else", "if True else"),
+        Edit(
+            f"{_APPEND}:Batch._signal",
+            "if same_content(first.body, record.body) else",
+            "if True else",
+        ),
     ),
     _bug(
         "an event is accepted after its timeout",
